@@ -3,7 +3,7 @@
 //! While a suspension is committed, the state machine rejects `HostLost` for that host, and the
 //! host renews its VMs' leases without the leader. `docs/decisions/leases.md` has the proof.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,6 +20,8 @@ use super::{Cluster, ProposeError, outside};
 
 /// How often [`FailoverSuspension::end`] reads the clock of the leases.
 const POLL: Duration = Duration::from_millis(100);
+/// How often [`Cluster::end_inherited_suspensions`] checks the VM processes.
+const RECHECK: Duration = Duration::from_secs(1);
 
 /// Until when this host may renew its own leases. Clones share it; a daemon restart loses it.
 #[derive(Debug, Clone)]
@@ -29,6 +31,8 @@ pub(super) struct SelfRenewal {
     /// By suspension, on the clock of the leases.
     limits_ms: Arc<Mutex<BTreeMap<Uuid, u64>>>,
     advance: Arc<Advance>,
+    /// The suspensions that this daemon has requested.
+    requested: Arc<Mutex<BTreeSet<Uuid>>>,
 }
 
 /// A deadline that the VMs get at once, because no daemon may be running to renew their leases.
@@ -45,6 +49,7 @@ impl SelfRenewal {
             lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
             limits_ms: Arc::default(),
             advance: Arc::default(),
+            requested: Arc::default(),
         }
     }
 
@@ -58,6 +63,19 @@ impl SelfRenewal {
         self.limits_ms
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn requested(&self) -> MutexGuard<'_, BTreeSet<Uuid>> {
+        self.requested
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A suspension that an earlier daemon of this host has begun.
+    fn inherited(&self, state: &State) -> Option<Uuid> {
+        let mut all = state.failover_suspensions().iter();
+        let found = all.find(|(id, it)| it.host == self.host && !self.requested().contains(*id));
+        found.map(|(id, _)| *id)
     }
 
     /// The deadline that this host may give its VMs now, if its failover is suspended.
@@ -95,7 +113,7 @@ impl Cluster {
     }
 
     /// Like [`Self::suspend_failover`], but the VMs get the whole time at once, so they also run
-    /// without a daemon. A lease cannot be shortened, so this suspension cannot end early.
+    /// without a daemon. Only a later daemon can [end it early](Self::end_inherited_suspensions).
     pub async fn advance_leases(&self, id: Uuid, seconds: u32) -> Result<(), ProposeError> {
         let limit_ms = self.begin_suspension(id, seconds).await?;
         let advance = &self.self_renewal.advance;
@@ -104,11 +122,28 @@ impl Cluster {
         Ok(())
     }
 
+    /// Ends the suspensions of this host's earlier daemons, or waits until they expire.
+    /// `has_adopted_leases` must be true while a process may run under a deadline from such a daemon.
+    pub async fn end_inherited_suspensions(&self, has_adopted_leases: impl Fn() -> bool) {
+        while let Some(id) = self.read(|state| self.self_renewal.inherited(state)) {
+            if !has_adopted_leases() {
+                match self.change_suspension(SuspensionChange::End { id }).await {
+                    Ok(()) => {
+                        tracing::info!(%id, "ended the previous daemon's failover suspension")
+                    }
+                    Err(error) => tracing::warn!(%error, "could not resume failover"),
+                }
+            }
+            tokio::time::sleep(RECHECK).await;
+        }
+    }
+
     /// Commits a suspension, and returns the latest deadline that it permits.
     async fn begin_suspension(&self, id: Uuid, seconds: u32) -> Result<u64, ProposeError> {
         // Counted from before the request, so that the limit precedes every leader's.
         let limit_ms = outside::up_ms().saturating_add(u64::from(seconds) * 1000);
         let host = self.self_renewal.host;
+        self.self_renewal.requested().insert(id);
         self.change_suspension(SuspensionChange::Begin { id, host, seconds })
             .await?;
         // This host's state now includes every `HostLost` that precedes the suspension.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! old daemon:  read the image ─► verify ─► unpack the programs ─► extend the leases ─► exit
-//! new daemon:  healthy? ─┬─ yes ─► release the cluster level ─► live-upgrade the VMs
+//! new daemon:  healthy? ─┬─ yes ─► release the cluster level ─► upgrade VMs ─► resume failover
 //!                        └─ no ──► init starts the old daemon, which marks the slot bad
 //! ```
 //! The slot keeps its boot counter, so a power cut in any phase leads to an ordinary boot trial.

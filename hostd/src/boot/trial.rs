@@ -147,7 +147,14 @@ impl Boot {
                 cluster.stay();
             }
             let upgrades = VmUpgrades::read().run(&cluster, host, &*vms);
-            tokio::join!(upgrades, self.end_fallback(&cluster));
+            let resume_failover = async {
+                if is_live_trial {
+                    cluster
+                        .end_inherited_suspensions(|| vms.has_adopted_leases())
+                        .await;
+                }
+            };
+            tokio::join!(upgrades, resume_failover, self.end_fallback(&cluster));
         }
     }
 

@@ -71,6 +71,11 @@ pub trait VmProcesses: Send + Sync {
         )))
     }
 
+    /// Whether a process may still run under a lease that an earlier daemon gave it.
+    fn has_adopted_leases(&self) -> bool {
+        true
+    }
+
     /// Begins to read a guest's memory, as an ELF core; the guest stands until the stream ends or is dropped. An error says why not.
     fn dump(&self, vm: VmId) -> BoxFuture<'_, Result<Dump, String>> {
         let _ = vm;

@@ -97,6 +97,10 @@ impl VmProcesses for LocalProcesses {
         })
     }
 
+    fn has_adopted_leases(&self) -> bool {
+        self.supervisors.has_adopted_leases()
+    }
+
     fn dump(&self, vm: VmId) -> BoxFuture<'_, Result<Dump, String>> {
         let path = VmFolder::of(&self.run, vm).control();
         Box::pin(async move { dump::take(path).await.map_err(reason) })

@@ -51,7 +51,7 @@ use super::crashes::Crashes;
 use super::folders;
 use super::jail::let_pin;
 use super::launch::{
-    LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch_with, vhost,
+    Identity, LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch_with, vhost,
 };
 use super::migration::MigrationStatus;
 use super::output::Outputs;
@@ -100,6 +100,8 @@ struct Shared {
     config: LaunchConfig,
     cgroups: Option<Cgroups>,
     vms: Mutex<BTreeMap<VmId, Entry>>,
+    /// The processes that earlier daemons have started.
+    adopted: Vec<Identity>,
     changed: watch::Sender<u64>,
     /// Held from choosing a user ID until the process is listed, so that no two VMs share an ID.
     starting: tokio::sync::Mutex<()>,
@@ -180,7 +182,11 @@ impl Supervisors {
             .map(Cgroups::prepare)
             .transpose()?;
         let found = adopt::scan(&config.run).map_err(StartError::Folder)?;
+        let processes = found
+            .iter()
+            .flat_map(|it| it.process.iter().chain(&it.other));
         let shared = Shared {
+            adopted: processes.map(|it| it.identity).collect(),
             config,
             cgroups,
             vms: Mutex::default(),

@@ -87,6 +87,18 @@ impl Supervisors {
         Ok(stood(&VmFolder::of(&self.shared.config.run, vm).control()).await)
     }
 
+    /// Whether a process of an earlier daemon may still run under that daemon's lease. An upgrade
+    /// ends this, because the new process gets only the deadline that this daemon has set.
+    pub(crate) fn has_adopted_leases(&self) -> bool {
+        let vms = self.shared.vms();
+        vms.values()
+            .filter(|entry| !matches!(entry.phase, Phase::Ended(_)))
+            .filter_map(|entry| entry.process.as_ref().filter(|it| it.leased))
+            .flat_map(|it| [Some(it.identity()), it.heir, it.retired])
+            .flatten()
+            .any(|it| self.shared.adopted.contains(&it))
+    }
+
     /// Passes the upgrade to the VM's task. `spawn` gets the current process and its lease.
     pub(super) fn begin_upgrade(
         &self,

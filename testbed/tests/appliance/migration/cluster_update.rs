@@ -35,14 +35,18 @@ fn the_cluster_updates_itself_live_and_with_reboots() -> Result<()> {
         let mut fixture = Fixture::start(lab, &hosts, Storage::Nfs).await?;
         fixture.wait_until_eligible(0).await?;
         let api = fixture.api.clone();
-        let mut was_suspended = false;
         for (version, live, file) in updates {
             let generation = api.vm_get(fixture.vm).await?.generation;
             let began = Instant::now();
             let sha256 = distribute(&api, file, live).await?;
             let (distribution, began) = (began.elapsed(), Instant::now());
             let (result, gap) = fixture.workload.longest_gap(update(&api, sha256)).await;
-            result?;
+            ensure!(result? == live, "only a live update suspends failover");
+            // The last host's suspension would take 165 s to expire.
+            eventually("failover resumes", secs(45), async || {
+                Ok((!is_suspended(&api).await?).then_some(()))
+            })
+            .await?;
             println!(
                 "live={live}: distribution {distribution:.0?}, update {:.0?}, \
                  longest gap between the guest's writes {gap:.0?}",
@@ -53,16 +57,12 @@ fn the_cluster_updates_itself_live_and_with_reboots() -> Result<()> {
                     host.version == version && host.maintenance.is_none(),
                     "{host:?}"
                 );
-                was_suspended |= host
-                    .condition
-                    .is_some_and(|it| it.code == "failover_suspended");
             }
             fixture.workload.verify().await?;
             let vm = api.vm_get(fixture.vm).await?;
             let has_stayed = vm.generation == generation;
             ensure!(has_stayed == live && vm.failover.is_none(), "{vm:?}");
         }
-        ensure!(was_suspended, "the live update extended no leases");
         Ok(())
     })
 }
@@ -95,7 +95,14 @@ async fn distribute(api: &Client, file: Vec<u8>, live: bool) -> Result<String> {
     Ok(stored.image.context("no image")?.sha256)
 }
 
-async fn update(api: &Client, sha256: String) -> Result<()> {
+async fn is_suspended(api: &Client) -> Result<bool> {
+    let hosts = api.host_list().await?.items;
+    let mut conditions = hosts.into_iter().filter_map(|host| host.condition);
+    Ok(conditions.any(|it| it.code == "failover_suspended"))
+}
+
+/// Returns whether a host's failover was suspended meanwhile.
+async fn update(api: &Client, sha256: String) -> Result<bool> {
     let request = ClusterUpdateStart {
         sha256,
         ..ClusterUpdateStart::default()
@@ -105,8 +112,10 @@ async fn update(api: &Client, sha256: String) -> Result<()> {
         .await?
         .task
         .context("no task")?;
+    let was_suspended = std::cell::Cell::new(false);
     let ended = eventually("the update ends", secs(3000), async || {
-        api.task_get(task, Some(secs(20))).await?;
+        api.task_get(task, Some(secs(3))).await?;
+        was_suspended.set(was_suspended.get() || is_suspended(api).await?);
         let status = api.cluster_update_get().await?;
         println!(
             "{:?}",
@@ -119,5 +128,5 @@ async fn update(api: &Client, sha256: String) -> Result<()> {
     ensure!(ended.phase == ClusterUpdatePhase::Succeeded, "{ended:?}");
     // A note reports VMs that were not live-upgraded.
     ensure!(ended.hosts.iter().all(|it| it.note.is_none()), "{ended:?}");
-    Ok(())
+    Ok(was_suspended.get())
 }

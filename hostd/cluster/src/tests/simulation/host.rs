@@ -178,6 +178,19 @@ impl Host {
 
     /// Its power comes, and its daemon begins.
     pub(super) fn on(&mut self) {
+        self.start_daemon(Processes::default(), self.past.now(), None);
+    }
+
+    /// Replaces the daemon. The VM processes and the clock continue.
+    pub(super) fn restart_daemon(&mut self) {
+        let life = self.life.as_ref().expect("the host is on");
+        let (processes, began, speed) = (life.processes.clone(), life.began, life.speed);
+        self.cut();
+        processes.adopt();
+        self.start_daemon(processes, began, Some(speed));
+    }
+
+    fn start_daemon(&mut self, processes: Processes, began: Time, speed: Option<u64>) {
         let shortest = self.manner.election.as_millis() as u64;
         let election = Duration::from_millis(shortest + self.dice.roll(shortest));
         self.past
@@ -204,8 +217,11 @@ impl Host {
         let runtime = runtime.unwrap();
         let base = runtime.block_on(async { Instant::now() });
         let served = Arc::new(OnceLock::new());
-        let processes = Processes::default();
         simulated::set_up(0);
+        if let Some(speed) = speed {
+            let uptime = Duration::from_micros((self.past.now() - began) * speed);
+            runtime.block_on(tokio::time::advance(uptime));
+        }
         runtime.spawn(live(
             config,
             disk.clone(),
@@ -213,7 +229,7 @@ impl Host {
             self.dice.fork(),
             served.clone(),
             self.past.clone(),
-            self.manner.keep.then(|| processes.clone()),
+            self.manner.keep.then(|| (processes.clone(), began)),
         ));
         self.life = Some(Life {
             runtime,
@@ -221,9 +237,9 @@ impl Host {
             peers,
             processes,
             disk,
-            began: self.past.now(),
+            began,
             base,
-            speed: SPEED_MIN + self.dice.roll(SPEED_MAX - SPEED_MIN + 1),
+            speed: speed.unwrap_or_else(|| SPEED_MIN + self.dice.roll(SPEED_MAX - SPEED_MIN + 1)),
             frozen: false,
         });
     }
@@ -385,7 +401,7 @@ async fn live(
     mut dice: Dice,
     served: Arc<OnceLock<Served>>,
     past: Past,
-    processes: Option<Processes>,
+    processes: Option<(Processes, Time)>,
 ) {
     let name = short(config.host);
     let Some((db, journal)) = disk::parts(disk) else {
@@ -417,8 +433,8 @@ async fn live(
     cluster.stay();
     let router = config.peers.served(cluster.service());
     let fatal = cluster.clone();
-    let boot = format!("{name} at {}", past.now());
-    if let Some(processes) = processes {
+    if let Some((processes, began)) = processes {
+        let boot = format!("{name} at {began}");
         tokio::spawn(vms::keep(
             cluster.clone(),
             config.host,

@@ -7,7 +7,7 @@ use hostd_state::{Command, Meta};
 use uuid::Uuid;
 
 use super::past::Time;
-use super::vms::{self, Places};
+use super::vms::{self, Places, Processes};
 use super::world::World;
 use crate::{Cluster, FailoverSuspension};
 
@@ -68,6 +68,46 @@ impl Scene {
         self.on(self.host, move |cluster| async move {
             let suspension = cluster.suspend_failover(Uuid::from_u128(1), seconds);
             suspension.await.unwrap()
+        })
+    }
+
+    fn advance(&mut self, id: u128, seconds: u32) {
+        self.on(self.host, move |cluster| async move {
+            let advanced = cluster.advance_leases(Uuid::from_u128(id), seconds);
+            advanced.await.unwrap();
+        });
+    }
+
+    /// A live update up to the end of its trial. `must_wait` stands for `has_adopted_leases`.
+    fn update(&mut self, seconds: u32, must_wait: fn(&Processes) -> bool) {
+        self.advance(1, seconds);
+        self.assert_running(SECOND / 2);
+        self.world.hosts[self.host].restart_daemon();
+        self.assert_running(5 * SECOND);
+        let host = &self.world.hosts[self.host];
+        let cluster = host.cluster().unwrap().clone();
+        let processes = host.processes().unwrap().2.clone();
+        host.spawn(async move {
+            cluster
+                .end_inherited_suspensions(|| must_wait(&processes))
+                .await;
+        });
+    }
+
+    fn upgrade_vms(&self, skipped: usize) {
+        let host = &self.world.hosts[self.host];
+        let until_ms = *host.cluster().unwrap().vm_lease().borrow();
+        host.processes().unwrap().2.upgrade(skipped, until_ms);
+    }
+
+    fn suspensions(&self) -> Vec<u128> {
+        let cluster = self.world.hosts[self.other()].cluster().unwrap();
+        cluster.read(|state| {
+            state
+                .failover_suspensions()
+                .keys()
+                .map(Uuid::as_u128)
+                .collect()
         })
     }
 
@@ -152,13 +192,65 @@ fn a_host_that_stays_cut_off_fails_over_when_the_suspension_expires() {
 #[test]
 fn advanced_leases_need_no_renewal_and_end_before_the_failover() {
     let mut scene = Scene::new(2);
-    scene.on(scene.host, |cluster| async move {
-        let advanced = cluster.advance_leases(Uuid::from_u128(1), 30);
-        advanced.await.unwrap();
-    });
+    scene.advance(1, 30);
     scene.world.cut_off(scene.host);
     scene.assert_running(20 * SECOND);
     scene.assert_fails_over(40 * SECOND);
+}
+
+#[test]
+fn failover_resumes_once_a_live_update_has_upgraded_all_vms() {
+    let mut scene = Scene::new(1);
+    scene.update(150, Processes::has_adopted);
+    scene.upgrade_vms(1);
+    scene.assert_running(2 * SECOND);
+    assert_eq!(scene.suspensions(), [1]);
+    scene.upgrade_vms(0);
+    scene.assert_running(2 * SECOND);
+    assert!(scene.suspensions().is_empty());
+    scene.world.cut_off(scene.host);
+    scene.assert_fails_over(15 * SECOND);
+}
+
+#[test]
+fn a_host_that_fails_while_it_resumes_failover_runs_no_vm_twice() {
+    // Before, during and after the commit, and with a VM that keeps its old process.
+    for (seed, after, skipped) in [(1, 1, 0), (2, 4, 0), (3, 12, 0), (4, 200, 0), (5, 200, 1)] {
+        let mut scene = Scene::new(seed);
+        scene.update(20, Processes::has_adopted);
+        scene.upgrade_vms(skipped);
+        scene.assert_running(after);
+        match seed {
+            2 | 4 => scene.world.hosts[scene.host].freeze(),
+            _ => scene.world.cut_off(scene.host),
+        }
+        scene.assert_fails_over(35 * SECOND);
+        scene.world.hosts[scene.host].thaw();
+        scene.world.mend();
+        scene.wait(2 * SECOND);
+    }
+}
+
+/// The control for the tests above.
+#[test]
+#[should_panic(expected = "runs twice")]
+fn resuming_failover_beside_an_old_process_would_run_its_vm_twice() {
+    let mut scene = Scene::new(1);
+    scene.update(150, |_| false);
+    scene.assert_running(SECOND);
+    scene.world.cut_off(scene.host);
+    scene.wait(20 * SECOND);
+}
+
+#[test]
+fn a_daemon_keeps_the_suspension_for_its_own_update() {
+    let mut scene = Scene::new(2);
+    scene.update(150, Processes::has_adopted);
+    scene.upgrade_vms(1);
+    scene.advance(2, 150);
+    scene.upgrade_vms(0);
+    scene.assert_running(4 * SECOND);
+    assert_eq!(scene.suspensions(), [2]);
 }
 
 #[test]

@@ -181,6 +181,8 @@ struct Process {
     ends: bool,
     /// It was killed, but its files wait for the pool.
     hangs: bool,
+    /// An earlier daemon started it.
+    is_adopted: bool,
 }
 
 /// Those of one host, as long as it has power. Clones share them.
@@ -199,6 +201,24 @@ impl Processes {
     /// The pool goes, or comes.
     pub(super) fn cut_off(&self, cut_off: bool) {
         self.cut_off.store(cut_off, Ordering::Relaxed);
+    }
+
+    /// A new daemon finds the processes.
+    pub(super) fn adopt(&self) {
+        for process in self.lock().values_mut() {
+            (process.is_adopted, process.ends) = (true, false);
+        }
+    }
+
+    pub(super) fn has_adopted(&self) -> bool {
+        self.lock().values().any(|it| it.is_adopted)
+    }
+
+    /// Live-upgrades all processes but the first `skipped`. The new ones get this deadline.
+    pub(super) fn upgrade(&self, skipped: usize, until_ms: u64) {
+        for process in self.lock().values_mut().skip(skipped) {
+            (process.is_adopted, process.until_ms) = (false, until_ms);
+        }
     }
 
     fn have(&self) -> Vec<HaveVm> {
@@ -336,6 +356,7 @@ pub(super) async fn keep(
                         saved: false,
                         ends: false,
                         hangs: false,
+                        is_adopted: false,
                     };
                     past.note(format!("{} starts {vm} as {process:?}", short(host)));
                     processes.lock().insert(vm, process);

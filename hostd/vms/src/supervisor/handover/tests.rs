@@ -233,6 +233,7 @@ impl Upgrade {
             daemon.list()[0].phase == Phase::Running
         })
         .await;
+        daemon.extend(vm, 1).await;
         let heir = Waiting {
             identity: both[NEW].identity,
             pidfd: both[NEW].pidfd.try_clone().unwrap(),
@@ -292,6 +293,7 @@ impl Upgrade {
 fn write_released_record(folder: &VmFolder, vm: VmId, old: Identity, heir: Option<Identity>) {
     let record = serde_json::json!({
         "vm": vm, "generation": 1, "pid": old.pid, "start_time": old.start_time, "uid": 70_000,
+        "leased": true,
         "heir": heir.map(|it| serde_json::json!({"pid": it.pid, "start_time": it.start_time})),
     });
     fs::write(folder.path().join("process.json"), record.to_string()).unwrap();
@@ -317,6 +319,7 @@ async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
     let case = format!("{point}, {fault:?}, {daemon:?}");
     let mut it = Upgrade::at(point).await;
     let [old, new] = it.both.each_ref().map(|it| it.identity);
+    assert!(it.daemon.has_adopted_leases(), "{case}");
     if daemon != Daemon::Stays {
         it.daemon.shutdown().await;
     }
@@ -363,6 +366,8 @@ async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
     );
     let pid = survives.then_some([old, new][holder].pid);
     assert_eq!(it.daemon.pid(it.vm), pid, "{case}");
+    let is_adopted = survives && (holder == OLD || daemon != Daemon::Stays);
+    assert_eq!(it.daemon.has_adopted_leases(), is_adopted, "{case}");
     if fault == Fault::Kill(OLD) {
         assert_eq!(survives, !["started", "asked"].contains(&point), "{case}");
     }

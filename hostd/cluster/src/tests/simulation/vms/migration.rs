@@ -111,6 +111,7 @@ fn perform(
                 saved: false,
                 ends: false,
                 hangs: false,
+                is_adopted: false,
             };
             processes.insert(vm, process);
             past.streams(|streams| streams.insert(it.task, Stream::Connected));
