@@ -109,6 +109,9 @@ pub struct NicStatus {
     /// Kernel driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub driver: Option<String>,
+    /// The port and switch that LLDP announces, such as `Eth1/7 on tor-a`. Not authenticated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switch_port: Option<String>,
 }
 
 /// A host's network settings and status.

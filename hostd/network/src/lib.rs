@@ -32,6 +32,7 @@ mod exposure;
 mod failover;
 pub mod firewall;
 pub mod host;
+mod lldp;
 pub mod names;
 pub mod netlink;
 pub mod ovn;

@@ -338,6 +338,8 @@ fn details(status: &HostNetwork) -> Details {
             it.mtu
         )
     });
+    let ports = status.nics.iter();
+    let ports = ports.filter_map(|it| Some(format!("{}: {}", it.name, it.switch_port.as_ref()?)));
     let mut details = Details::default();
     details
         .add("NIC", settings.nic.as_deref().unwrap_or("automatic"))
@@ -361,6 +363,7 @@ fn details(status: &HostNetwork) -> Details {
         .each("Uplinks", uplinks)
         .each("Interfaces", interfaces)
         .each("NICs", nics)
+        .each("Switch ports", ports)
         .each(
             "Reverts in",
             status.reverts_in_seconds.map(|it| format!("{it} s")),

@@ -23,6 +23,7 @@ const nicColumns: Column<NicStatus>[] = [
   },
   { header: "MAC address", cell: ({ mac }) => <code>{mac}</code> },
   textColumn("MTU", (nic) => nic.mtu),
+  textColumn("Switch port", (nic) => nic.switch_port),
 ];
 
 const uplinkColumns: Column<Uplink>[] = [

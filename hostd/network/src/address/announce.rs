@@ -62,7 +62,7 @@ pub(crate) fn frame_socket(link: u32) -> io::Result<OwnedFd> {
 }
 
 /// A socket that is bound to a link and a protocol, and the link's broadcast address.
-fn packet_socket(
+pub(crate) fn packet_socket(
     link: u32,
     kind: libc::c_int,
     protocol: u16,

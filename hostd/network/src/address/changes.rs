@@ -2,6 +2,7 @@
 //!
 //! An unconfirmed change exists only in memory, so a reboot or a daemon restart also reverts it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::ipv6::ManagementIpv6;
 use super::{Management, ManagementState, Phase, Wanted, validate};
 use crate::bridge::BridgeError;
 use crate::netlink::{Link, Netlink};
-use crate::{exposure, host, names};
+use crate::{exposure, host, lldp, names};
 
 /// Picks up NICs that appear late, and retries failures.
 const REPAIR_EVERY: Duration = Duration::from_secs(5);
@@ -45,6 +46,8 @@ pub(super) struct Progress {
     pub(super) address: Option<(NetworkSettings, Instant)>,
     /// Whether the management address is that of an earlier lease, which no server has confirmed.
     pub(super) unconfirmed: bool,
+    /// What LLDP announces, by link index.
+    switch_ports: BTreeMap<u32, String>,
 }
 
 /// Keeps NIC names, uplinks, interfaces and the IPv6 address configured.
@@ -56,6 +59,7 @@ pub(super) async fn maintain_devices(
     directory: Option<PathBuf>,
     mut ipv6: ManagementIpv6,
 ) {
+    let mut lldp = lldp::Listener::default();
     loop {
         let settings = wanted.borrow_and_update().settings.clone();
         if progress
@@ -74,7 +78,9 @@ pub(super) async fn maintain_devices(
         let devices = devices.and(limit_exposure(&netlink, &state).await);
         let address = ipv6.apply(&netlink, &settings, interface).await;
         let problem = devices.and(address).err().map(|error| chain(&error));
+        let switch_ports = netlink.links().await.map(|links| lldp.poll(&links));
         progress.send_modify(|progress| {
+            progress.switch_ports = switch_ports.unwrap_or_default();
             if problem.is_some() && problem != progress.problem {
                 warn!(problem, "the network settings are not fully applied");
             }
@@ -235,12 +241,14 @@ impl Management {
                 .join("device")
                 .exists()
         });
+        let switch_ports = self.progress.borrow().switch_ports.clone();
         let nic = |link: Link| NicStatus {
             mac: link.own_mac_text(),
             name: link.name,
             aliases: link.altnames,
             carrier: link.carrier,
             mtu: link.mtu,
+            switch_port: switch_ports.get(&link.index).cloned(),
         };
         let wanted = self.wanted.borrow().clone();
         Ok(HostNetwork {
