@@ -30,6 +30,7 @@ export const POLLED = { refetchInterval: 10_000, staleTime: 0 };
 interface QueryOptions {
   enabled?: boolean;
   staleTime?: number;
+  gcTime?: number;
   refetchInterval?: number;
   refetchIntervalInBackground?: boolean;
   placeholderData?: typeof keepPreviousData;

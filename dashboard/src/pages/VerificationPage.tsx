@@ -1,10 +1,11 @@
 import { api } from "~/api/client";
 import { RequestError } from "~/api/errors";
-import type { Verification, VerificationCheck } from "~/api/generated/schema";
+import type { Verification } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
+import { checkColumns, RESULTS } from "~/components/check-columns";
 import { ErrorNotice } from "~/components/notices";
 import { track } from "~/components/track";
 import { formatDateTime } from "~/format/time";
@@ -13,22 +14,8 @@ import { Card, Properties } from "~/ui/Card";
 import { ProgressBar } from "~/ui/Meter";
 import { Notice } from "~/ui/Notice";
 import { Status } from "~/ui/Status";
-import { type Column, Table } from "~/ui/Table";
+import { Table } from "~/ui/Table";
 import { EmptyLine } from "~/ui/placeholders";
-
-const RESULTS = {
-  failed: <Status tone="danger">Failed</Status>,
-  skipped: <Status tone="warning">Skipped</Status>,
-  passed: <Status tone="success">Passed</Status>,
-};
-
-const columns: Column<VerificationCheck>[] = [
-  { header: "Result", width: 110, cell: ({ result }) => RESULTS[result] },
-  { header: "Check", width: 130, cell: ({ check }) => check },
-  { header: "Host", cell: ({ host, peer }) => [host, peer].filter(Boolean).join(" → ") },
-  { header: "Object", cell: ({ object }) => object },
-  { header: "Detail", width: "40%", kind: "wrap", cell: ({ detail }) => detail },
-];
 
 export function VerificationPage() {
   const status = useApi("verification_get", {}, POLLED);
@@ -109,7 +96,7 @@ function Report({ run }: { run: Verification }) {
         />
       </Card>
       {/* Virtual rows have a fixed height, which would cut off the details. */}
-      <Table inDialog label="Checks" rows={rows} columns={columns} empty="No results yet." />
+      <Table inDialog label="Checks" rows={rows} columns={checkColumns} empty="No results yet." />
     </>
   );
 }

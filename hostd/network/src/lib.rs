@@ -26,6 +26,7 @@ use hostd_state::networks::services::VpnRecord;
 pub mod address;
 pub mod bridge;
 pub mod connections;
+pub mod connectivity;
 pub mod dhcp_server;
 mod dns;
 mod exposure;

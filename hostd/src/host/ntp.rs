@@ -127,6 +127,11 @@ impl Plan {
     }
 }
 
+/// The NTP servers from the host's options, or else from DHCP.
+pub(crate) fn servers(options: &Options) -> Vec<String> {
+    choose_servers(options.get().ntp_servers, &text(DHCP_SERVERS))
+}
+
 fn choose_servers(configured: Vec<String>, from_dhcp: &str) -> Vec<String> {
     if !configured.is_empty() {
         return configured;
@@ -144,7 +149,7 @@ pub async fn run(options: Options, cluster: Cluster, host: HostId) {
     let mut current_plan = || {
         // An election is no reason to restart chrony.
         leader = cluster.coordinator().or(leader);
-        let servers = choose_servers(options.get().ntp_servers, &text(DHCP_SERVERS));
+        let servers = servers(&options);
         let mut plan = Plan {
             servers,
             ..Plan::default()

@@ -11,6 +11,7 @@ use crate::routers::{
     FloatingIp, FloatingIpCreate, FloatingIpUpdate, OverlayStatus, Router, RouterSpec,
 };
 use crate::security_groups::{NicSecurity, NicSecuritySpec, SecurityGroup, SecurityGroupSpec};
+use crate::verification::VerificationReport;
 use crate::vms::Vm;
 
 endpoints! {
@@ -96,6 +97,9 @@ endpoints! {
     network_vpn_client_delete(network, client): networks Delete "/networks/{network}/vpn/clients/{client}", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Returns a host's network settings and NICs.
     host_network_get(host): hosts Get "/hosts/{host}/network", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostNetwork>;
+    /// Tests whether a host reaches its gateway, its DNS and time servers, and the other hosts.
+    /// Takes up to 12 seconds, and works without quorum.
+    host_network_test(host): hosts Get "/hosts/{host}/network/test", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<VerificationReport>;
     /// Applies network settings to a host, which reverts them unless they are confirmed in time.
     host_network_set(host): hosts Put "/hosts/{host}/network", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostNetworkSet> => 200 Json<HostNetwork>;
     /// Saves a pending network change. Fails with `not_ready` until the change is in effect.

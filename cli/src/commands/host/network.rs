@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::{Clearable, CommaList};
 use crate::failure::Failure;
-use crate::output::{Details, Output, note, word};
+use crate::output::{Details, Output, joined, note, word};
 
 const RETRY: Duration = Duration::from_secs(1);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,6 +37,8 @@ pub(crate) struct Command {
 enum Action {
     /// Show the network settings and NICs
     Show,
+    /// Test the gateway, the DNS and time servers, and the other hosts
+    Test,
     #[command(flatten)]
     Change(Change),
     /// Keep a pending change, such as after signing in at a new address
@@ -226,11 +228,15 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Some(host) => host,
         None => match client.system_get().await?.host {
             Some(host) => Ref::Id(host.0),
+            None if matches!(command.action, Action::Test) => {
+                return Err(Failure::Ended("the test needs an installed host".into()));
+            }
             None => return run_on_installer(client, command.action, output).await,
         },
     };
     let status = match command.action {
         Action::Show => client.host_network_get(&host).await?,
+        Action::Test => return test(client, &host, output).await,
         Action::Confirm => client.host_network_confirm(&host).await?,
         Action::Change(change) => {
             let mut settings = client.host_network_get(&host).await?.settings;
@@ -247,6 +253,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
     };
     output.object(&status, details(&status))
+}
+
+async fn test(client: &Client, host: &Ref, output: Output) -> Result<(), Failure> {
+    let report = client.host_network_test(host).await?;
+    let headers = ["RESULT", "CHECK", "SERVER", "DETAIL"];
+    output.list(&report.checks, &headers, |it| {
+        let (check, server) = (it.check.clone(), joined(&it.object));
+        vec![word(&it.result), check, server, it.detail.clone()]
+    })?;
+    match report.failed {
+        0 => Ok(()),
+        _ => Err(Failure::Ended("the network test failed".into())),
+    }
 }
 
 /// A machine in install mode has no host ID, and keeps its settings only until it reboots.

@@ -3,12 +3,14 @@ import type { Host, HostInterface, NicStatus, Uplink } from "~/api/generated/sch
 import { useApi } from "~/api/queries";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
+import { checkColumns } from "~/components/check-columns";
 import { nameColumn, textColumn } from "~/components/columns";
 import { track } from "~/components/track";
 import { BOND_LABELS, enabledLabel } from "~/format/labels";
 import { plural, sentence } from "~/format/text";
 import { HostNetworkForm } from "~/forms/host-network";
 import { Card, Properties } from "~/ui/Card";
+import { InfoDialog } from "~/ui/Dialog";
 import { Notice } from "~/ui/Notice";
 import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
@@ -42,6 +44,20 @@ const interfaceColumns: Column<HostInterface>[] = [
   textColumn("Live migration", ({ migration }) => enabledLabel(migration)),
   textColumn("Replicated storage", ({ storage }) => enabledLabel(storage)),
 ];
+
+function NetworkTest({ host }: { host: Host }) {
+  const query = useApi("host_network_test", { host: host.id }, { staleTime: 0, gcTime: 0 });
+  const empty = "The host has no gateway, DNS server, time server or other host to test.";
+  return (
+    <InfoDialog wide title="Network test">
+      <QueryView query={query}>
+        {({ checks }) => (
+          <Table inDialog label="Checks" rows={checks} columns={checkColumns} empty={empty} />
+        )}
+      </QueryView>
+    </InfoDialog>
+  );
+}
 
 export function HostNetworking({ host }: { host: Host }) {
   const query = useApi(
@@ -110,7 +126,10 @@ export function HostNetworking({ host }: { host: Host }) {
               empty="Storage and migration use the management interface."
             />
           </Card>
-          <Card title="Physical NICs">
+          <Card
+            title="Physical NICs"
+            actions={<ActionButton label="Test network" dialog={<NetworkTest host={host} />} />}
+          >
             <Table
               label="Physical NICs"
               rows={nics}

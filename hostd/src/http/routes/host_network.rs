@@ -4,14 +4,17 @@ use std::time::Duration;
 
 use api::host_network::{CONFIRM_SECONDS, HostNetwork, HostNetworkSet};
 use api::system::NetworkSettings;
+use api::verification::{VerificationCheck, VerificationReport, VerificationResult};
 use api::{ApiError, ErrorCode};
+use futures_util::future::join_all;
 use hostd_state::Feature;
 
 use crate::cluster::FailoverSuspension;
 use crate::host::network_change::{self, resume_failover_later};
-use crate::host::storage_interface;
+use crate::host::{ntp, storage_interface};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
+use crate::network::connectivity::Probe;
 use crate::network::host::report;
 
 /// This host's name. A request for an unknown host is not forwarded, and must not apply here.
@@ -114,6 +117,57 @@ async fn save(call: &Call, settings: NetworkSettings) -> Result<(), ApiError> {
 pub(super) async fn host_network_get(call: Call) -> Result<Reply, ApiError> {
     this_host(&call)?;
     Reply::json(&status(&call).await?, None)
+}
+
+pub(super) async fn host_network_test(call: Call) -> Result<Reply, ApiError> {
+    this_host(&call)?;
+    let context = &call.context;
+    let mut targets = Vec::new();
+    // A simulated host has no network of its own.
+    if let Some(network) = context.system.management().map(|it| it.state()) {
+        let mut add = |probe, server: String, port, peer| targets.push((probe, server, port, peer));
+        if let Some(gateway) = network.gateway {
+            add(Probe::Ping, gateway.to_string(), 0, None);
+        }
+        for server in network.dns {
+            add(Probe::Dns, server.to_string(), 53, None);
+        }
+        for server in context.services.options.iter().flat_map(ntp::servers) {
+            add(Probe::Ntp, server, 123, None);
+        }
+        context.cluster()?.read(|state| {
+            for host in state.hosts().filter(|it| Some(it.id) != context.host) {
+                if let Some(at) = host.peer.as_ref().map(|it| it.address) {
+                    let name = Some(host.name.clone());
+                    add(Probe::Connect, at.ip().to_string(), at.port(), name);
+                }
+            }
+        });
+    }
+    let checks = targets
+        .into_iter()
+        .map(|(probe, server, port, peer)| async move {
+            let (result, detail) = match probe.run(&server, port).await {
+                Ok(()) => (VerificationResult::Passed, "answers".to_owned()),
+                Err(error) => (VerificationResult::Failed, error.to_string()),
+            };
+            VerificationCheck {
+                check: probe.name().to_owned(),
+                host: None,
+                peer,
+                object: Some(server),
+                result,
+                detail,
+                measurements: Default::default(),
+            }
+        });
+    let mut report = VerificationReport::default();
+    for check in join_all(checks).await {
+        report.count(check.result);
+        report.checks.push(check);
+    }
+    report.completed = true;
+    Reply::json(&report, None)
 }
 
 pub(super) async fn host_network_set(call: Call) -> Result<Reply, ApiError> {
