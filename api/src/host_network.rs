@@ -123,6 +123,15 @@ pub struct HostNetwork {
     pub nics: Vec<NicStatus>,
     /// Current management address with prefix length.
     pub address: Option<String>,
+    /// Current management NIC or uplink.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nic: Option<String>,
+    /// Current IPv4 gateway.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
+    /// Current DNS servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dns: Vec<String>,
     /// Time until an unconfirmed change reverts.
     pub reverts_in_seconds: Option<u64>,
     /// Why the settings are not fully applied, or why the last change was reverted.

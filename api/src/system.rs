@@ -65,6 +65,18 @@ pub struct System {
     /// Whether this host is a witness.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// Vendor and model of the server; empty if unknown.
+    #[serde(default)]
+    pub product: String,
+    /// Serial number of the server; empty if unknown.
+    #[serde(default)]
+    pub serial: String,
+    /// Number of hosts in the cluster.
+    #[serde(default)]
+    pub hosts: u32,
+    /// Name of the cluster's leader. Absent without quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<Name>,
     /// Current problems.
     pub conditions: Vec<Condition>,
 }

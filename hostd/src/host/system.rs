@@ -94,6 +94,10 @@ impl Machine {
             secure_boot: trust.secure_boot,
             tpm: trust.tpm,
             witness: false,
+            product: inventory::product(&self.roots),
+            serial: inventory::serial(&self.roots),
+            hosts: 0,
+            leader: None,
             conditions,
         }
     }

@@ -97,6 +97,8 @@ endpoints! {
     network_vpn_client_delete(network, client): networks Delete "/networks/{network}/vpn/clients/{client}", [ClusterAdmin on Network], AnyHost, Run, NoBody => 204 NoBody;
     /// Returns a host's network settings and NICs.
     host_network_get(host): hosts Get "/hosts/{host}/network", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostNetwork>;
+    /// Returns the responding host's network settings and NICs, also in the installer.
+    system_network_status(): system Get "/system/network/status", [ClusterView on Cluster], AnyHost, Any, NoBody => 200 Json<HostNetwork>;
     /// Tests whether a host reaches its gateway, its DNS and time servers, and the other hosts.
     /// Takes up to 12 seconds, and works without quorum.
     host_network_test(host): hosts Get "/hosts/{host}/network/test", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<VerificationReport>;

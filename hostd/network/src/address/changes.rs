@@ -255,6 +255,9 @@ impl Management {
             settings: wanted.settings,
             nics: links.into_iter().map(nic).collect(),
             address: self.state().address.map(|it| it.to_string()),
+            nic: self.state().nic,
+            gateway: self.state().gateway.map(|it| it.to_string()),
+            dns: self.state().dns.iter().map(ToString::to_string).collect(),
             reverts_in_seconds: wanted
                 .trial
                 .map(|it| (it.deadline - Instant::now()).as_secs()),

@@ -129,6 +129,10 @@ pub(crate) mod tests {
             secure_boot: false,
             tpm: false,
             witness: false,
+            product: "Acme R1".into(),
+            serial: "SN42".into(),
+            hosts: 3,
+            leader: None,
             conditions: vec![],
         }
     }

@@ -119,6 +119,10 @@ pub(super) async fn host_network_get(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&status(&call).await?, None)
 }
 
+pub(super) async fn system_network_status(call: Call) -> Result<Reply, ApiError> {
+    Reply::json(&status(&call).await?, None)
+}
+
 pub(super) async fn host_network_test(call: Call) -> Result<Reply, ApiError> {
     this_host(&call)?;
     let context = &call.context;

@@ -90,9 +90,12 @@ pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
         .extend(options.and_then(|options| options.clock().condition));
     if let Some(cluster) = &context.cluster {
         system.conditions.extend(cluster.log_loss_conditions());
+        let leader = cluster.leader().filter(|_| cluster.is_ready());
         (system.memory_promised, system.revision) = cluster.read(|state| {
             let host = context.host.and_then(|host| state.host(host));
             system.vms = state.vms_counted();
+            system.hosts = state.hosts().count() as u32;
+            system.leader = leader.and_then(|id| Some(state.host(id)?.name.clone()));
             // It may have been renamed since it started.
             if let Some(host) = host {
                 system.hostname = Some(host.name.clone());

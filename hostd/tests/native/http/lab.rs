@@ -638,6 +638,10 @@ impl SystemApi for FakeSystem {
                 secure_boot: false,
                 tpm: false,
                 witness: false,
+                product: String::new(),
+                serial: String::new(),
+                hosts: 0,
+                leader: None,
                 conditions: Vec::new(),
             })
         })
