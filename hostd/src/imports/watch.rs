@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
 use hostd_state::imports::{ImportReport, SOURCE_CHANGED, SourceUsage};
-use hostd_vsphere::{Disk, PowerState, Snapshot, Vm, VmState};
+use hostd_vsphere::{Disk, PowerState, Snapshot, Vm, VmState, in_background};
 use tokio::time::{Instant, sleep};
 
 use super::faults::{
@@ -131,7 +131,8 @@ impl Task {
         let mut seen = Monitored::default();
         loop {
             let names = self.entry.snapshots.clone();
-            let problem = Box::pin(self.monitor(&mut seen)).await.err();
+            // Hundreds of VMs can be waiting for their cutover.
+            let problem = in_background(Box::pin(self.monitor(&mut seen))).await.err();
             self.refresh();
             // Otherwise a pass has ended, and the result describes a snapshot that was released.
             if self.entry.snapshots == names {

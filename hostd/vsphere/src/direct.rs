@@ -15,7 +15,7 @@ use crate::files::{self, Part};
 use crate::properties::Selection;
 use crate::session::Session;
 use crate::tls::Pin;
-use crate::transport::{Reply, Transport};
+use crate::transport::{Reply, TICKET_METHOD, Transport};
 use crate::xml::{escape, reference};
 use crate::{Client, DatastoreFile, Endpoint, Error};
 
@@ -214,9 +214,7 @@ async fn ticket(
         ),
         escape(url),
     );
-    let ticket = session
-        .call("AcquireGenericServiceTicket", &arguments)
-        .await?;
+    let ticket = session.call(TICKET_METHOD, &arguments).await?;
     let cookie = HeaderValue::from_str(&format!("vmware_cgi_ticket={}", ticket.get("id").text));
     let mut cookie = cookie.map_err(|_| Error::Protocol("the ticket is malformed".to_owned()))?;
     cookie.set_sensitive(true);

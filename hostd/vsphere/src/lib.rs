@@ -47,3 +47,4 @@ pub use self::search::running_siblings;
 pub use self::snapshots::Snapshots;
 pub use self::tasks::PendingTask;
 pub use self::tls::probe;
+pub use self::transport::in_background;

@@ -19,13 +19,25 @@ use crate::tls::{self, Pin};
 use crate::{Config, Endpoint, Error};
 
 /// Concurrent requests. ESXi throttles clients that make many. Calls have their own share, so that
-/// they never wait behind slow reads.
+/// they never wait behind slow reads. So do the tickets for reads, and background calls.
 const FILE_REQUESTS: usize = 6;
 const CALLS: usize = 2;
 /// A firewall may have silently dropped a connection that was idle for longer.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
+
+/// The method that precedes each read from an ESXi host.
+pub(crate) const TICKET_METHOD: &str = "AcquireGenericServiceTicket";
+
+tokio::task_local! {
+    static BACKGROUND: ();
+}
+
+/// Runs routine work, whose calls wait only for each other and delay no other call.
+pub async fn in_background<T>(work: impl Future<Output = T>) -> T {
+    BACKGROUND.scope((), work).await
+}
 
 /// The body is `None` if it is larger than the request's limit.
 pub(crate) type Reply = Response<Option<Bytes>>;
@@ -44,6 +56,8 @@ pub(crate) struct Transport {
     idle: Mutex<Vec<(Connection, Instant)>>,
     file_requests: Semaphore,
     calls: Semaphore,
+    tickets: Semaphore,
+    background_calls: Semaphore,
 }
 
 pub(crate) type Connection = api::client::connector::Connection<Full<Bytes>>;
@@ -61,6 +75,8 @@ impl Transport {
             idle: Mutex::default(),
             file_requests: Semaphore::new(FILE_REQUESTS),
             calls: Semaphore::new(CALLS),
+            tickets: Semaphore::new(CALLS),
+            background_calls: Semaphore::new(CALLS),
         }
     }
 
@@ -99,10 +115,14 @@ impl Transport {
         delivery: Delivery,
     ) -> Result<Reply, Error> {
         let request = self.request(what, head, body)?;
-        let share = if request.method() == Method::POST {
-            &self.calls
-        } else {
+        let share = if request.method() != Method::POST {
             &self.file_requests
+        } else if BACKGROUND.try_with(|()| ()).is_ok() {
+            &self.background_calls
+        } else if what == TICKET_METHOD {
+            &self.tickets
+        } else {
+            &self.calls
         };
         // Held during the backoff too, so that a throttling server sees fewer requests.
         let _permit = share.acquire().await.expect("it is never closed");

@@ -72,3 +72,22 @@ async fn missing_privileges_are_named_for_each_vm() {
     let missing = client.missing_privileges(Entity::Vm, &ids, &wanted).await;
     assert_eq!(missing, Ok(vec![Vec::new(), vec![Privilege::Export]]));
 }
+
+#[tokio::test]
+async fn a_call_overtakes_the_background_calls_of_300_vms() {
+    let Some((_directory, simulator, client)) = start(Product::Vcenter) else {
+        return;
+    };
+    let id = create_web(&simulator);
+    client.login().await.unwrap();
+    inject(&simulator, |it| it.call_delay_ms = 10);
+    let mut monitors = JoinSet::new();
+    for _ in 0..300 {
+        let (client, id) = (client.clone(), id.clone());
+        monitors.spawn(in_background(async move { client.vm_state(&id).await }));
+    }
+    monitors.join_next().await.unwrap().unwrap().unwrap();
+    client.vm_state(&id).await.unwrap();
+    let answered = std::iter::from_fn(|| monitors.try_join_next()).count();
+    assert!(answered < 150, "the call waited for {answered} others");
+}
