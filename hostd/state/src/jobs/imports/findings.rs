@@ -22,6 +22,8 @@ const SNAPSHOT: &[&str] = &[
 ];
 /// Existing deltas of this size slow a copy down noticeably.
 const LARGE_DELTA_BYTES: u64 = 1 << 30;
+/// An export is a sparse VMDK, whose 32-bit sector numbers address this much.
+const EXPORT_BYTES_MAX: u64 = 2 << 40;
 /// vSphere allows 31 levels of snapshots, and a warm copy takes up to three.
 const SNAPSHOT_DEPTH_MAX: u32 = 28;
 
@@ -76,6 +78,7 @@ impl Findings {
     pub(super) fn of(state: &State, order: &Order<'_>, found: &Inspection) -> Self {
         let mut all = Self::default();
         all.access(order, found);
+        all.export_size(order);
         all.snapshots(state, order, found);
         all.power(order, found);
         let is_mapped = |id: &String| order.spec.mappings.networks.contains_key(id);
@@ -121,6 +124,24 @@ impl Findings {
             self.warnings.push(format!(
                 "the VM's snapshots hold {}, which slows the copy; delete them first if you can",
                 Bytes(found.delta_bytes)
+            ));
+        }
+    }
+
+    fn export_size(&mut self, order: &Order<'_>) {
+        let advice = match order.method() {
+            ImportMethod::Export => "move the VM to a VMFS or NFS datastore first",
+            ImportMethod::Warm => {
+                "a warm copy exports locked files, so prefer the mode `copy` or `instant`"
+            }
+            ImportMethod::Cold | ImportMethod::Instant => return,
+        };
+        let largest = order.source.disks.iter().map(|it| it.size_bytes).max();
+        if let Some(bytes) = largest.filter(|it| *it > EXPORT_BYTES_MAX) {
+            self.warnings.push(format!(
+                "a disk has {}, but an export may fail beyond 2 TiB of data, and starts again \
+                 after an interruption; {advice}",
+                Bytes(bytes)
             ));
         }
     }

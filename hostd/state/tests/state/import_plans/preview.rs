@@ -259,3 +259,21 @@ fn a_datastore_keeps_space_to_consolidate_its_deltas() {
     let expected = [(true, true), (false, true), (false, false)];
     assert_eq!([(40, 0), (30, 10), (29, 10)].map(verdicts), expected);
 }
+
+#[test]
+fn a_disk_above_2_tib_gets_a_warning_if_it_may_be_exported() {
+    for (mode, needs_export, tib, warns) in [
+        (ImportMode::Copy, true, 3, true),
+        (ImportMode::Warm, false, 3, true),
+        (ImportMode::Copy, true, 2, false),
+        (ImportMode::Copy, false, 3, false),
+    ] {
+        let mut vm = source_vm(0);
+        (vm.needs_export, vm.disks[0].size_bytes) = (needs_export, tib << 40);
+        vm.power = ImportSourcePower::On;
+        let text = preview(&world(), &spec(mode), &[vm]).vms[0]
+            .warnings
+            .join("\n");
+        assert_eq!(text.contains("beyond 2 TiB"), warns, "{mode:?}: {text}");
+    }
+}
