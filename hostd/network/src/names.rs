@@ -2,8 +2,8 @@
 //!
 //! The kernel numbers NICs in probe order, which changes with cards and drivers. Each NIC is renamed
 //! after its PCI address, and keeps its first `ethN` name as an alternative name. Both names are
-//! stored with the MAC address, so they survive PCI renumbering. A replacement card at the same PCI
-//! address inherits them.
+//! stored with the NIC's last MAC address and location, so they survive PCI renumbering. A
+//! replacement card at that location inherits them.
 
 use std::path::Path;
 use std::{fs, io};
@@ -14,7 +14,8 @@ use tracing::{info, warn};
 use crate::netlink::{Link, Netlink};
 
 pub(crate) const CLASS: &str = "/sys/class/net";
-/// A line for each NIC: name, alias and MAC address.
+/// A line for each NIC: name, alias, MAC address and location. Releases up to 0.4.0 ignore and
+/// omit the location.
 const FILE: &str = "nic-names";
 /// Drivers that the last release without stable names lacked.
 const NEWER_DRIVERS: [&str; 6] = ["be2net", "bnx2", "enic", "qede", "r8152", "sfc"];
@@ -24,6 +25,8 @@ struct Entry {
     name: String,
     alias: String,
     mac: String,
+    /// The name that follows from where the NIC was last seen.
+    location: String,
 }
 
 /// Renames the NICs that still have kernel names. A failure is logged and leaves them usable.
@@ -97,7 +100,7 @@ async fn rename(file: &Path) -> Result<(), Box<dyn std::error::Error + Send + Sy
     }
     let text: String = table
         .iter()
-        .map(|it| format!("{} {} {}\n", it.name, it.alias, it.mac))
+        .map(|it| format!("{} {} {} {}\n", it.name, it.alias, it.mac, it.location))
         .collect();
     if text != stored {
         hostd_sys::write_durably(file, text.as_bytes())?;
@@ -122,10 +125,12 @@ fn first_table(class: &Path, mut nics: Vec<Entry>) -> Vec<Entry> {
 fn parse(text: &str) -> Vec<Entry> {
     let entry = |line: &str| {
         let mut words = line.split(' ').map(str::to_owned);
+        let name = words.next()?;
         Some(Entry {
-            name: words.next()?,
             alias: words.next()?,
             mac: words.next()?,
+            location: words.next().unwrap_or_else(|| name.clone()),
+            name,
         })
     };
     text.lines().filter_map(entry).collect()
@@ -144,7 +149,12 @@ fn unnamed(class: &Path) -> Vec<Entry> {
             let device = fs::canonicalize(entry.path().join("device")).ok()?;
             let mac = attribute(&entry.path(), "address")?;
             let name = pci_name(&entry.path(), &device).unwrap_or_else(|| mac_name(&mac));
-            Some(Entry { name, alias, mac })
+            Some(Entry {
+                location: name.clone(),
+                name,
+                alias,
+                mac,
+            })
         })
         .collect();
     nics.sort_by_key(|nic| (nic.alias.len(), nic.alias.clone()));
@@ -192,9 +202,9 @@ fn pci_name(nic: &Path, device: &Path) -> Option<String> {
 fn resolve(table: &mut Vec<Entry>, nics: &[Entry], in_use: &[String]) -> Vec<Entry> {
     let mut found: Vec<Option<Entry>> = vec![None; nics.len()];
     let rules: [fn(&Entry, &Entry) -> bool; 3] = [
-        |a, b| a.mac == b.mac && a.name == b.name,
+        |a, b| a.mac == b.mac && a.location == b.location,
         |a, b| a.mac == b.mac,
-        |a, b| a.name == b.name,
+        |a, b| a.location == b.location,
     ];
     for matches in rules {
         for (index, nic) in nics.iter().enumerate() {
@@ -207,6 +217,15 @@ fn resolve(table: &mut Vec<Entry>, nics: &[Entry], in_use: &[String]) -> Vec<Ent
                     .find(|it| matches(it, nic) && is_free(it))
                     .cloned();
             }
+        }
+    }
+    for entry in table.iter_mut() {
+        if let Some(index) = found.iter().position(|it| it.as_ref() == Some(&*entry)) {
+            entry.mac.clone_from(&nics[index].mac);
+            entry.location.clone_from(&nics[index].location);
+        } else if nics.iter().any(|nic| nic.location == entry.location) {
+            // A removed NIC has no claim to a location that another NIC has taken.
+            entry.location.clear();
         }
     }
     let mut add = |nic: &Entry| {
@@ -240,12 +259,31 @@ mod tests {
                 "enp2s0 eth0 b\nenp1s0 eth1 a",
                 "enp2s0 eth1 b\nenp1s0 eth0 a",
             ),
-            ("enp1s0 eth0 c\nenp2s0 eth1 a", "enxc eth2 c\nenp1s0 eth0 a"),
+            (
+                "enp1s0 eth0 c\nenp2s0 eth1 a",
+                "enxc eth2 c enp1s0\nenp1s0 eth0 a",
+            ),
             ("enp2s0 eth0 c", "enp2s0 eth1 b"),
             ("enp3s0 eth0 c", "enp3s0 eth2 c"),
         ] {
             let mut table = parse("enp1s0 eth0 a\nenp2s0 eth1 b");
             assert_eq!(resolve(&mut table, &parse(boot), &[]), parse(expected));
+        }
+    }
+
+    #[test]
+    fn a_replacement_inherits_the_name_of_the_last_nic_at_its_location() {
+        let mut table = parse("enp0s5 eth0 a\nenp0s6 eth1 b");
+        for (boot, expected) in [
+            ("enp0s6 eth0 a\nenp0s7 eth1 b", "enp0s5 enp0s6"),
+            ("enp0s6 eth0 c\nenp0s7 eth1 d", "enp0s5 enp0s6"),
+            ("enp0s7 eth0 c\nenp0s8 eth1 d", "enp0s5 enp0s6"),
+            ("enp0s7 eth0 d", "enp0s6"),
+            ("enp0s7 eth0 e", "enp0s6"),
+        ] {
+            let found = resolve(&mut table, &parse(boot), &[]);
+            let names: Vec<_> = found.into_iter().map(|it| it.name).collect();
+            assert_eq!(names.join(" "), expected, "{boot}");
         }
     }
 
