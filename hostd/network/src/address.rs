@@ -58,6 +58,8 @@ pub struct ManagementState {
     pub gateway: Option<Ipv4Addr>,
     /// Name servers.
     pub dns: Vec<Ipv4Addr>,
+    /// The first label of the host name from DHCP, in lower case.
+    pub hostname: Option<String>,
 }
 
 impl ManagementState {
@@ -96,11 +98,7 @@ impl Ipv4Net {
         let (address, prefix) = text.split_once('/')?;
         let address: Ipv4Addr = address.parse().ok()?;
         let prefix: u8 = prefix.parse().ok()?;
-        let usable = !address.is_unspecified()
-            && !address.is_multicast()
-            && !address.is_broadcast()
-            && !address.is_loopback();
-        (usable && (1..=32).contains(&prefix)).then_some(Self { address, prefix })
+        (is_unicast(address) && (1..=32).contains(&prefix)).then_some(Self { address, prefix })
     }
 
     /// The other address is in the same network.
@@ -114,6 +112,10 @@ impl std::fmt::Display for Ipv4Net {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.address, self.prefix)
     }
+}
+
+fn is_unicast(it: Ipv4Addr) -> bool {
+    !(it.is_unspecified() || it.is_multicast() || it.is_broadcast() || it.is_loopback())
 }
 
 /// What an interface is to have.
@@ -200,6 +202,8 @@ struct Wanted {
     hostname: Option<String>,
     /// Another value each time: the same settings again still mean "now".
     poke: u64,
+    /// How often settings were saved. Saving also verifies the lease.
+    saves: u64,
     /// Set while `settings` await confirmation.
     trial: Option<Trial>,
     /// Why the last change was reverted.
@@ -300,7 +304,7 @@ impl Management {
         self.wanted.send_modify(|wanted| {
             wanted.settings = settings;
             (wanted.trial, wanted.reverted) = (None, None);
-            wanted.poke += 1;
+            wanted.saves += 1;
         });
         Ok(())
     }

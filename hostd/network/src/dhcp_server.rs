@@ -4,20 +4,23 @@
 //! From cluster level 6 on, the replicated state gives every guest its address. Below that level
 //! each NIC, the oldest first, gets the address that its MAC address hashes to, or the next free one.
 
+mod message;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use api::networks::NetworkOptions;
+use dhcproto::Encodable;
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
-use dhcproto::{Decodable, Decoder, Encodable};
 use hostd_state::networks::Subnet;
 use hostd_sys::report::chain;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+pub(crate) use self::message::decode;
 use super::{Guest, Leases, Mac};
 
 /// How long a guest may keep an address without asking again, seconds.
@@ -168,13 +171,6 @@ pub(crate) fn encode(message: &Message) -> Result<Vec<u8>, dhcproto::error::Enco
     let mut bytes = message.to_vec()?;
     bytes.resize(bytes.len().max(300), 0);
     Ok(bytes)
-}
-
-/// Decodes a message about an Ethernet client. `Message::chaddr` panics on lengths above 16.
-pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
-    Message::decode(&mut Decoder::new(bytes))
-        .ok()
-        .filter(|message| message.hlen() == 6)
 }
 
 /// Opens the server's socket on one link, in this thread's network namespace. Must be called in a tokio runtime.

@@ -46,6 +46,8 @@ pub(super) struct Progress {
     pub(super) address: Option<(NetworkSettings, Instant)>,
     /// Whether the management address is that of an earlier lease, which no server has confirmed.
     pub(super) unconfirmed: bool,
+    /// The management address, if another machine also answers for it.
+    pub(super) duplicate: Option<std::net::Ipv4Addr>,
     /// What LLDP announces, by link index.
     switch_ports: BTreeMap<u32, String>,
 }

@@ -121,8 +121,9 @@ impl Lease {
         self.ask_at = now + half.max(least);
     }
 
-    /// At the next look.
-    pub(super) fn ask_now(&mut self) {
+    /// Makes the lease due for confirmation, because the network may have changed (§3.7).
+    pub(super) fn unconfirm(&mut self) {
+        self.confirmed = false;
         self.ask_at = Instant::now();
     }
 }
@@ -159,7 +160,9 @@ pub(super) async fn reboot(
     let mut request = exchange.message(MessageType::Request);
     let options = request.opts_mut();
     options.insert(DhcpOption::RequestedIpAddress(address));
-    exchange.request(&request, Ipv4Addr::BROADCAST).await
+    exchange
+        .request(&request, Ipv4Addr::BROADCAST, ATTEMPTS[1])
+        .await
 }
 
 async fn discover(
@@ -171,35 +174,31 @@ async fn discover(
 ) -> Result<Lease, AskError> {
     let exchange = Exchange::open(interface, mac, hostname).await?;
     for &wait in attempts {
-        let until = Instant::now() + wait;
+        // The random part keeps the hosts of a rack from retransmitting together (§4.1).
+        let until = Instant::now() + wait + Duration::from_millis((exchange.xid % 250).into());
         let mut discover = exchange.message(MessageType::Discover);
         if let Some(address) = before {
             let options = discover.opts_mut();
             options.insert(DhcpOption::RequestedIpAddress(address));
         }
         exchange.send(&discover, Ipv4Addr::BROADCAST).await?;
-        let Some(offer) = exchange.receive(until, &[MessageType::Offer]).await? else {
+        // A PXE proxy offers no address, and often answers first.
+        let is_usable = |it: &Message| is_offer(it) && lease_of(it, until).is_some();
+        let Some(offer) = exchange.receive(until, is_usable).await? else {
             continue;
         };
         let Some(server) = server_of(&offer) else {
             continue;
         };
         let mut request = exchange.message(MessageType::Request);
+        // Relays choose the servers by this field (§3.1).
+        request.set_secs(discover.secs());
         let options = request.opts_mut();
         options.insert(DhcpOption::RequestedIpAddress(offer.yiaddr()));
         options.insert(DhcpOption::ServerIdentifier(server));
-        let asked = Instant::now();
-        exchange.send(&request, Ipv4Addr::BROADCAST).await?;
-        let answers = [MessageType::Ack, MessageType::Nak];
-        let until = until.max(asked + ATTEMPTS[0]);
-        match exchange.receive(until, &answers).await? {
-            Some(ack) if ack.opts().msg_type() == Some(MessageType::Ack) => {
-                if let Some(lease) = lease_of(&ack, asked) {
-                    return Ok(lease);
-                }
-            }
-            Some(_) => return Err(AskError::Refused),
-            None => {}
+        match exchange.request(&request, Ipv4Addr::BROADCAST, wait).await {
+            Err(AskError::Silence) => {}
+            answer => return answer,
         }
     }
     Err(AskError::Silence)
@@ -209,7 +208,7 @@ async fn discover(
 pub(super) async fn decline(interface: &str, mac: &[u8], lease: &Lease) -> Result<(), AskError> {
     let exchange = Exchange::open(interface, mac, None).await?;
     let mut message = exchange.message(MessageType::Decline);
-    let options = message.opts_mut();
+    let options = message.set_flags(Default::default()).opts_mut();
     options.remove(OptionCode::ParameterRequestList);
     options.remove(OptionCode::MaxMessageSize);
     options.insert(DhcpOption::RequestedIpAddress(lease.net.address));
@@ -234,7 +233,7 @@ pub(super) async fn published(interface: &str, mac: &[u8]) -> Result<Option<Stri
         exchange.send(&discover, Ipv4Addr::BROADCAST).await?;
         let until = Instant::now() + *wait;
         // Other servers may answer, too, and know of none.
-        while let Some(offer) = exchange.receive(until, &[MessageType::Offer]).await? {
+        while let Some(offer) = exchange.receive(until, is_offer).await? {
             if let Some(url) = boot_url(&offer) {
                 return Ok(Some(url));
             }
@@ -267,7 +266,7 @@ pub(super) async fn renew(
     };
     let mut request = exchange.message(MessageType::Request);
     request.set_ciaddr(lease.net.address);
-    exchange.request(&request, to).await
+    exchange.request(&request, to, ATTEMPTS[1]).await
 }
 
 /// One conversation.
@@ -321,6 +320,8 @@ impl Exchange {
             // RFC 3442 requires this option before the router option.
             OptionCode::ClasslessStaticRoute,
             OptionCode::Router,
+            OptionCode::Hostname,
+            OptionCode::InterfaceMtu,
             OptionCode::DomainName,
             OptionCode::DomainSearch,
             OptionCode::NtpServers,
@@ -343,11 +344,22 @@ impl Exchange {
     }
 
     /// Sends a REQUEST once and waits for the ACK or NAK.
-    async fn request(&self, request: &Message, to: Ipv4Addr) -> Result<Lease, AskError> {
+    async fn request(
+        &self,
+        request: &Message,
+        to: Ipv4Addr,
+        wait: Duration,
+    ) -> Result<Lease, AskError> {
         let asked = Instant::now();
         self.send(request, to).await?;
-        let answers = [MessageType::Ack, MessageType::Nak];
-        match self.receive(asked + ATTEMPTS[1], &answers).await? {
+        // Only the selected server, if there is one, decides (§3.1).
+        let is_answer = |it: &Message| {
+            matches!(
+                it.opts().msg_type(),
+                Some(MessageType::Ack | MessageType::Nak)
+            ) && server_of(request).is_none_or(|server| server_of(it) == Some(server))
+        };
+        match self.receive(asked + wait, is_answer).await? {
             Some(ack) if ack.opts().msg_type() == Some(MessageType::Ack) => {
                 lease_of(&ack, asked).ok_or(AskError::Silence)
             }
@@ -356,11 +368,11 @@ impl Exchange {
         }
     }
 
-    /// The next answer to us of one of these kinds; others, and what is no DHCP, are passed over.
+    /// The next reply in this exchange that `is_wanted` accepts.
     async fn receive(
         &self,
         until: Instant,
-        kinds: &[MessageType],
+        is_wanted: impl Fn(&Message) -> bool,
     ) -> Result<Option<Message>, AskError> {
         let mut bytes = [0u8; 1500];
         loop {
@@ -374,16 +386,15 @@ impl Exchange {
             let ours = message.opcode() == dhcproto::v4::Opcode::BootReply
                 && message.xid() == self.xid
                 && message.chaddr() == self.mac;
-            if ours
-                && message
-                    .opts()
-                    .msg_type()
-                    .is_some_and(|kind| kinds.contains(&kind))
-            {
+            if ours && is_wanted(&message) {
                 return Ok(Some(message));
             }
         }
     }
+}
+
+fn is_offer(message: &Message) -> bool {
+    message.opts().msg_type() == Some(MessageType::Offer)
 }
 
 fn server_of(message: &Message) -> Option<Ipv4Addr> {
@@ -411,11 +422,14 @@ fn lease_of(ack: &Message, asked: Instant) -> Option<Lease> {
         _ => 24,
     };
     let net = Ipv4Net::parse(&format!("{}/{prefix}", ack.yiaddr()))?;
+    // A router outside the subnet, as with a /32, is taken to be on the link.
+    let is_router = |it: &Ipv4Addr| *it != net.address && super::is_unicast(*it);
     let gateway = match options.get(OptionCode::Router) {
         Some(DhcpOption::Router(routers)) => routers
             .iter()
             .copied()
-            .find(|r| net.contains(*r) && *r != net.address),
+            .filter(is_router)
+            .min_by_key(|it| !net.contains(*it)),
         _ => None,
     };
     let dns = match options.get(OptionCode::DomainNameServer) {
@@ -434,7 +448,7 @@ fn lease_of(ack: &Message, asked: Instant) -> Option<Lease> {
     // A default route in option 121 replaces the router option.
     let gateway = options
         .default_route()
-        .map_or(gateway, |via| net.contains(via).then_some(via));
+        .map_or(gateway, |via| is_router(&via).then_some(via));
     Some(Lease {
         net,
         gateway,
@@ -451,8 +465,6 @@ fn lease_of(ack: &Message, asked: Instant) -> Option<Lease> {
 
 #[cfg(test)]
 mod tests {
-    use dhcproto::{Decodable as _, Decoder};
-
     use super::*;
 
     fn ack(options: Vec<DhcpOption>) -> Message {
@@ -498,17 +510,21 @@ mod tests {
         assert_eq!(lease_of(&message, now), None);
         let mask = DhcpOption::SubnetMask(Ipv4Addr::new(255, 0, 255, 0));
         assert_eq!(lease_of(&ack(vec![mask]), now), None);
-        let router = DhcpOption::Router(vec![Ipv4Addr::new(198, 51, 100, 1)]);
+        let router = DhcpOption::Router(vec![Ipv4Addr::UNSPECIFIED]);
         assert_eq!(lease_of(&ack(vec![router]), now).unwrap().gateway, None);
     }
 
     proptest::proptest! {
         #[test]
-        fn no_datagram_makes_us_panic(bytes: Vec<u8>) {
-            if let Ok(message) = Message::decode(&mut Decoder::new(&bytes)) {
-                let _ = boot_url(&message);
-                let _ = lease_of(&message, Instant::now());
+        fn no_datagram_makes_us_panic(options: Vec<(u8, Vec<u8>)>, tail: Vec<u8>) {
+            let mut bytes = encode(ack(vec![]).set_chaddr(&[2; 6])).unwrap();
+            bytes.truncate(246);
+            for (code, value) in options {
+                let length = value.len() % 10;
+                bytes.extend([&[code, length as u8][..], &value[..length]].concat());
             }
+            let message = decode(&[bytes, tail].concat()).unwrap();
+            let _ = (boot_url(&message), lease_of(&message, Instant::now()));
         }
     }
 }

@@ -39,6 +39,11 @@ pub(super) struct Link {
     pub(super) mac: Vec<u8>,
     pub(super) is_up: bool,
     pub(super) has_carrier: bool,
+    /// How often the link has come up.
+    pub(super) up_count: u32,
+    pub(super) mtu: u32,
+    /// The link below a VLAN device.
+    pub(super) parent: Option<u32>,
     /// The bridge it is a port of.
     pub(super) controller: Option<u32>,
     /// There is a device behind it.
@@ -86,6 +91,16 @@ impl Kernel {
         let message = LinkUnspec::new_with_index(link.index).up().build();
         let done = self.handle.link().set(message).execute().await;
         done.map_err(|e| KernelError::Request("set a link up", e))
+    }
+
+    /// An MTU that the driver rejects is logged.
+    pub(super) async fn set_mtu(&self, link: &Link, mtu: u16) {
+        let message = LinkUnspec::new_with_index(link.index).mtu(mtu.into());
+        if link.mtu != u32::from(mtu)
+            && let Err(error) = self.handle.link().set(message.build()).execute().await
+        {
+            tracing::warn!(%error, link = link.name, mtu, "could not set the MTU");
+        }
     }
 
     /// The IPv4 addresses of a link that it has until they are removed.
@@ -145,8 +160,11 @@ impl Kernel {
         };
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .gateway(gateway)
-            .output_interface(link.index)
-            .build();
+            .output_interface(link.index);
+        let route = match net.contains(gateway) {
+            true => route.build(),
+            false => route.onlink().build(),
+        };
         let set = self.handle.route().add(route).replace().execute().await;
         set.map_err(|e| KernelError::Request("set the default route", e))
     }
@@ -330,6 +348,9 @@ fn link(message: LinkMessage) -> Option<Link> {
         mac: Vec::new(),
         is_up: up,
         has_carrier: false,
+        up_count: 0,
+        mtu: 0,
+        parent: None,
         controller: None,
         is_physical: false,
     };
@@ -339,6 +360,9 @@ fn link(message: LinkMessage) -> Option<Link> {
             LinkAttribute::Address(mac) => link.mac = mac,
             LinkAttribute::PropList(list) => link.altnames = crate::netlink::altnames(list),
             LinkAttribute::Carrier(carrier) => link.has_carrier = up && carrier == 1,
+            LinkAttribute::CarrierUpCount(count) => link.up_count = count,
+            LinkAttribute::Link(index) => link.parent = Some(index),
+            LinkAttribute::Mtu(mtu) => link.mtu = mtu,
             LinkAttribute::Controller(index) => link.controller = Some(index),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Search domains, NTP servers and static routes from a DHCP lease.
+//! The settings in a DHCP lease other than the address, gateway and DNS servers.
 
 use std::net::Ipv4Addr;
 
@@ -12,10 +12,12 @@ pub(super) struct LeaseOptions {
     pub(super) search: Vec<String>,
     pub(super) ntp: Vec<Ipv4Addr>,
     pub(super) routes: Vec<Route>,
+    pub(super) hostname: Option<String>,
+    pub(super) mtu: Option<u16>,
 }
 
 impl LeaseOptions {
-    /// Reads options 15, 42, 119 and 121.
+    /// Reads options 12, 15, 26, 42, 119 and 121.
     pub(super) fn of(ack: &Message) -> Self {
         let mut found = Self::default();
         let (mut search, mut domain) = (Vec::new(), Vec::new());
@@ -27,6 +29,8 @@ impl LeaseOptions {
                 }
                 DhcpOption::NtpServers(servers) => found.ntp.clone_from(servers),
                 DhcpOption::ClasslessStaticRoute(routes) => found.routes.clone_from(routes),
+                DhcpOption::Hostname(name) => found.hostname = first_label(name),
+                DhcpOption::InterfaceMtu(mtu @ 1280..=9216) => found.mtu = Some(*mtu),
                 _ => {}
             }
         }
@@ -50,6 +54,14 @@ impl LeaseOptions {
             .iter()
             .find_map(|(to, via)| (to.prefix_len() == 0).then_some(*via))
     }
+}
+
+fn first_label(name: &str) -> Option<String> {
+    let label = name.split(['.', '\0']).next()?;
+    let is_plain = label
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    (is_plain && (1..=63).contains(&label.len())).then(|| label.to_ascii_lowercase())
 }
 
 #[cfg(test)]

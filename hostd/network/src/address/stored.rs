@@ -46,6 +46,7 @@ impl StoredLease {
             "search": lease.options.search,
             "ntp": lease.options.ntp,
             "routes": routes,
+            "mtu": lease.options.mtu,
         });
         if let Err(error) = super::update_file(file, &stored.to_string()) {
             warn!(%error, "could not store the DHCP lease");
@@ -72,6 +73,8 @@ fn decode(stored: &Value) -> Option<Lease> {
         search: from_value(field("search")).ok()?,
         ntp: from_value(field("ntp")).ok()?,
         routes: routes.collect::<Option<_>>()?,
+        mtu: from_value(field("mtu")).ok()?,
+        hostname: None,
     };
     Some(Lease::unconfirmed(
         Ipv4Net::parse(stored["address"].as_str()?)?,
@@ -96,6 +99,8 @@ mod tests {
             search: vec!["lab.example".to_owned()],
             ntp: vec![ip(123)],
             routes: vec![("198.51.100.0/24".parse().unwrap(), ip(2))],
+            mtu: Some(9000),
+            hostname: None,
         };
         let net = Ipv4Net::parse("192.0.2.7/24").unwrap();
         let lease = Lease::unconfirmed(net, Some(ip(1)), vec![ip(53)], options, ip(67));

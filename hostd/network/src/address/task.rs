@@ -1,5 +1,6 @@
 //! The background task that chooses the management NIC, and applies and renews its IPv4 address.
 
+mod cabling;
 mod reuse;
 
 use std::net::Ipv4Addr;
@@ -10,6 +11,7 @@ use api::system::AddressMode;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::cabling::Cabling;
 use super::changes::Progress;
 use super::dhcp::{self, AskError, Lease};
 use super::kernel::{Kernel, KernelError, Link, interface_of};
@@ -17,9 +19,9 @@ use super::stored::StoredLease;
 use super::{
     Address, FAILOVER_OPTIONS, ManagementState, Phase, Wanted, announce, fixed, update_file,
 };
-use crate::exposure;
-use crate::host::MANAGEMENT_DEVICE;
+use crate::host::{MANAGEMENT_DEVICE, needs_named_nic};
 use crate::switch::uplink_claim;
+use crate::{MTU, exposure};
 
 /// The interval between link checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -41,7 +43,15 @@ pub(super) struct Task {
     progress: watch::Sender<Progress>,
     /// The file that names the automatically chosen NIC.
     last_nic: Option<PathBuf>,
+    /// The NIC in that file. The installer has no file.
+    remembered: Option<String>,
     stored: StoredLease,
+    /// Whether the lease must be confirmed although no link has changed.
+    must_verify: bool,
+    /// How often the cables that can carry the address had come up at the last check.
+    link_ups: u64,
+    /// Whether a lease has changed the MTU.
+    has_leased_mtu: bool,
 }
 
 /// Why [`Task::serve`] starts over.
@@ -60,6 +70,7 @@ impl Task {
         resolv_conf: PathBuf,
         directory: Option<&Path>,
     ) -> Self {
+        let last_nic = directory.map(|it| it.join("management-nic"));
         Self {
             kernel,
             report,
@@ -68,7 +79,13 @@ impl Task {
             lease: None,
             skip: 0,
             progress,
-            last_nic: directory.map(|it| it.join("management-nic")),
+            remembered: last_nic
+                .as_ref()
+                .and_then(|it| std::fs::read_to_string(it).ok()),
+            last_nic,
+            must_verify: false,
+            link_ups: 0,
+            has_leased_mtu: false,
             stored: StoredLease(directory.map(|it| it.join("dhcp-lease"))),
         }
     }
@@ -81,6 +98,7 @@ impl Task {
                     // The address stays: guests and clients may use it, and the next daemon finds it.
                     Err(_) => return,
                     Ok(()) => {
+                        self.must_verify |= self.lease.is_some() && wanted.borrow().saves != now.saves;
                         let new = &wanted.borrow().settings;
                         if (&new.nic, new.vlan) != (&now.settings.nic, now.settings.vlan) {
                             self.lease = None;
@@ -149,6 +167,7 @@ impl Task {
                 if wanted.trial.is_none() {
                     self.stored.forget();
                 }
+                self.apply_mtu(wanted, &nic, &on, None).await;
                 self.apply(&on, address).await?;
                 self.hold(wanted, &nic, &on, None).await
             }
@@ -159,7 +178,17 @@ impl Task {
     /// The recorded NIC, unless the settings name an interface.
     fn preferred_nic(&self, wanted: &Wanted) -> Option<String> {
         let is_automatic = wanted.settings.nic.is_none() && wanted.settings.vlan.is_none();
-        std::fs::read_to_string(self.last_nic.as_ref().filter(|_| is_automatic)?).ok()
+        self.remembered.clone().filter(|_| is_automatic)
+    }
+
+    /// Makes a NIC the first candidate, also at the next boot.
+    fn remember(&mut self, nic: &Link) {
+        (self.remembered, self.skip) = (Some(nic.name.clone()), 0);
+        if let Some(file) = &self.last_nic
+            && let Err(error) = update_file(file, &nic.name)
+        {
+            tracing::warn!(%error, "could not record the management NIC");
+        }
     }
 
     /// The NIC, and the interface that is to have the address. Waits for a link.
@@ -213,6 +242,9 @@ impl Task {
                 let on = interface_of(&nic, &links).clone();
                 if !on.is_up {
                     self.kernel.set_up(&on).await?;
+                }
+                if self.lease.is_none() {
+                    self.link_ups = cabling::link_ups(&nic, &links);
                 }
                 return Ok((nic, on));
             }
@@ -293,6 +325,7 @@ impl Task {
             options: lease.options.clone(),
         };
         self.lease = Some((on.mac.clone(), lease.clone()));
+        self.apply_mtu(wanted, nic, on, lease.options.mtu).await;
         // The server may correct a lease that the kernel rejects.
         let applied = self.apply(on, address).await;
         applied.inspect_err(|_| self.lease = None)?;
@@ -318,6 +351,20 @@ impl Task {
         .await;
         sleep(DECLINE_WAIT).await;
         true
+    }
+
+    /// Applies or withdraws the MTU of a lease. Uplinks, VLANs and interfaces have their own.
+    async fn apply_mtu(&mut self, wanted: &Wanted, nic: &Link, on: &Link, leased: Option<u16>) {
+        if needs_named_nic(&wanted.settings) || leased.is_none() && !self.has_leased_mtu {
+            return;
+        }
+        let mtu = leased.unwrap_or(MTU);
+        if nic.index != on.index {
+            // Guest networks on the NIC keep the default.
+            self.kernel.set_mtu(nic, mtu.max(MTU)).await;
+        }
+        self.kernel.set_mtu(on, mtu).await;
+        self.has_leased_mtu = leased.is_some();
     }
 
     async fn apply(&mut self, on: &Link, address: Address) -> Result<(), KernelError> {
@@ -348,6 +395,7 @@ impl Task {
                 address: Some(address.net),
                 gateway: address.gateway,
                 dns: address.dns,
+                hostname: address.options.hostname,
                 ..state.clone()
             };
             let changed = *state != new;
@@ -368,27 +416,19 @@ impl Task {
         on: &Link,
         lease: Option<Lease>,
     ) -> Result<Again, KernelError> {
+        let mut cabling = Cabling::new(lease.is_some(), self.remembered.is_none());
         self.progress.send_modify(|progress| {
             progress.address = Some((wanted.settings.clone(), Instant::now()));
             progress.unconfirmed = lease.as_ref().is_some_and(|it| !it.confirmed);
         });
-        // Only a lease proves that a NIC is on the right network, so a static address keeps its first NIC.
-        if let Some(file) = &self.last_nic
-            && nic.is_physical
+        // A static address keeps its first NIC until the gateway answers on another.
+        if nic.is_physical
             && wanted.trial.is_none()
-            && (lease.is_some() || wanted.settings.nic.is_some() || !file.exists())
+            && (lease.is_some() || wanted.settings.nic.is_some() || self.remembered.is_none())
         {
-            match update_file(file, &nic.name) {
-                // The recorded NIC is now the first candidate.
-                Ok(()) => self.skip = 0,
-                Err(error) => tracing::warn!(%error, "could not record the management NIC"),
-            }
+            self.remember(nic);
         }
-        let awaited = self
-            .preferred_nic(wanted)
-            .filter(|it| lease.is_none() && *it != nic.name);
         let mut lease = lease;
-        let mut had_link = true;
         let mut look = Instant::now() + LOOK_EVERY;
         loop {
             let renew = lease.as_ref().map_or(look, Lease::next_ask);
@@ -413,7 +453,10 @@ impl Task {
                             self.lease = Some((on.mac.clone(), new));
                             return Ok(Again::Now);
                         }
-                        Ok(same) => lease = Some(same),
+                        Ok(same) => {
+                            self.progress.send_modify(|it| it.unconfirmed = true);
+                            lease = Some(same);
+                        }
                         Err(cause) => return Ok(Again::Later(cause)),
                     }
                 } else if now >= held.next_ask() {
@@ -456,6 +499,8 @@ impl Task {
                 return Ok(Again::Now);
             };
             // A static address returns to its NIC when that NIC has a link again.
+            let awaited = self.preferred_nic(wanted);
+            let awaited = awaited.filter(|it| lease.is_none() && *it != nic.name);
             if links
                 .iter()
                 .any(|it| it.has_carrier && Some(&it.name) == awaited.as_ref())
@@ -466,15 +511,20 @@ impl Task {
             if interface.index != on.index || interface.mac != on.mac || !interface.is_up {
                 return Ok(Again::Now);
             }
-            if same.has_carrier && !had_link && lease.is_some() {
-                // Perhaps another network: what we have is asked for again, and kept when nobody answers.
-                if let Some(held) = &mut lease {
-                    held.ask_now();
-                }
+            let before = std::mem::replace(&mut self.link_ups, cabling::link_ups(same, &links));
+            if (std::mem::take(&mut self.must_verify) || before != self.link_ups)
+                && let Some(held) = &mut lease
+            {
+                held.unconfirm();
+                self.lease = Some((on.mac.clone(), held.clone()));
             }
-            if same.has_carrier != had_link {
-                had_link = same.has_carrier;
-                tracing::warn!(nic = nic.name, link = had_link, "link changed");
+            if let Some(better) = cabling.check(self, wanted, same, &links).await {
+                tracing::warn!(
+                    nic = better.name,
+                    "moving to the NIC that reaches the gateway"
+                );
+                self.remember(better);
+                return Ok(Again::Now);
             }
         }
     }

@@ -1,7 +1,9 @@
 //! What the management address promises, against a real DHCP server where the machine lets us.
 
+mod cables;
 mod fallback;
 mod moves;
+mod servers;
 
 use tokio::time::sleep;
 

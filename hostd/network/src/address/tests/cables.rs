@@ -1,0 +1,78 @@
+//! Cables that are plugged in late, or moved.
+
+use super::*;
+
+pub(super) fn with_gateway() -> AddressMode {
+    AddressMode::Static {
+        address: "192.0.2.7/24".into(),
+        gateway: Some("192.0.2.1".into()),
+    }
+}
+
+pub(super) fn at_switch(commands: &str) {
+    for command in commands.split(';') {
+        ip(&format!("-n {} {command}", server_namespace()));
+    }
+}
+
+#[tokio::test]
+async fn another_subnet_gives_a_new_lease() {
+    if !in_a_namespace("cables::another_subnet_gives_a_new_lease") || !have_dnsmasq() {
+        return;
+    }
+    links();
+    let folder = tempfile::tempdir().unwrap();
+    let server = Server::start_with(folder.path(), "12h", &["--no-ping"]);
+    let management = start(on_nic0(AddressMode::Dhcp), folder.path());
+    until(&management, is_up).await;
+    drop(server);
+    at_switch("link set srv0 down;addr flush dev srv0");
+    at_switch("addr add 198.51.100.1/24 dev srv0;link set srv0 up;route add default dev srv0");
+    // The first requests are lost, as on a port that spanning tree still blocks.
+    comes_true("no server answers", || management.problem().is_some()).await;
+    assert!(is_up(&management.state()));
+    let options = ["--no-ping", "--dhcp-range=198.51.100.9,198.51.100.9,12h"];
+    let _server = Server::start_with(folder.path(), "12h", &options);
+    until(&management, |it| {
+        it.address == Ipv4Net::parse("198.51.100.9/24")
+    })
+    .await;
+    assert!(!ip_shows("route").contains("192.0.2."));
+}
+
+#[tokio::test]
+async fn a_static_address_follows_its_gateway() {
+    if !in_a_namespace("cables::a_static_address_follows_its_gateway") {
+        return;
+    }
+    links();
+    at_switch("link set srv0 down");
+    ip("link add peer1 up type veth peer name nic1");
+    mark_physical(&["nic0", "nic1"]);
+    let folder = tempfile::tempdir().unwrap();
+    let settings = NetworkSettings {
+        address: with_gateway(),
+        ..NetworkSettings::default()
+    };
+    let (dns, state) = (folder.path().join("dns"), folder.path().to_owned());
+    let (management, _) = Management::start_with_state(settings, None, dns, Some(state)).unwrap();
+    assert_eq!(until(&management, is_up).await.nic.unwrap(), "nic1");
+    at_switch("link set srv0 up");
+    until(&management, |it| {
+        is_up(it) && it.nic.as_deref() == Some("nic0")
+    })
+    .await;
+    assert!(!ip_shows("route").contains("nic1"));
+    assert_eq!(
+        hostd_sys::text(folder.path().join("management-nic")),
+        "nic0"
+    );
+
+    // The cable moves to the other NIC.
+    ip(&format!("link set peer1 netns {}", server_namespace()));
+    at_switch("link set srv0 down;addr add 192.0.2.1/24 dev peer1;link set peer1 up");
+    until(&management, |it| {
+        is_up(it) && it.nic.as_deref() == Some("nic1")
+    })
+    .await;
+}

@@ -1,0 +1,82 @@
+//! Unusual DHCP servers.
+
+use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
+
+use super::*;
+use crate::dhcp_server::{decode, encode};
+
+/// A reply from 192.0.2.`server`, followed by `options` as they are.
+fn reply(to: &Message, kind: MessageType, server: u8, address: [u8; 4], options: &[u8]) -> Vec<u8> {
+    let mut header = to.clone();
+    header.set_opcode(Opcode::BootReply).set_yiaddr(address);
+    let first = [53, 1, kind.into(), 54, 4, 192, 0, 2, server];
+    [&encode(&header).unwrap()[..240], &first[..], options].concat()
+}
+
+/// Not a test: a PXE proxy, a server that rejects everything, and a server with odd options.
+#[tokio::test]
+async fn three_servers() {
+    if std::env::var_os(SERVE).is_none() {
+        return;
+    }
+    let socket = crate::dhcp_server::bind("srv0").unwrap();
+    let options: [&[u8]; 7] = [
+        // A domain in Latin-1, and a client FQDN that is too short.
+        &[15, 4, 0x62, 0xfc, 0x72, 0x6f, 81, 0],
+        b"\x0c\x04Rack",
+        &[1, 4, 255, 255, 255, 255],
+        b"\x0c\x07-7.lab\0",
+        &[26, 2, 0x05, 0x78],
+        &[0, 52, 1, 1],
+        &[255],
+    ];
+    let (mut bytes, mut secs) = ([0; 1500], 0);
+    loop {
+        let length = socket.recv(&mut bytes).await.unwrap();
+        let asked = decode(&bytes[..length]).unwrap();
+        let (other, kind) = if asked.opts().msg_type() == Some(MessageType::Discover) {
+            secs = asked.secs();
+            // The client's `secs` advances meanwhile.
+            sleep(Duration::from_secs(1)).await;
+            (MessageType::Offer, MessageType::Offer)
+        } else {
+            let selected = DhcpOption::ServerIdentifier([192, 0, 2, 1].into());
+            assert_eq!(
+                asked.opts().get(OptionCode::ServerIdentifier),
+                Some(&selected)
+            );
+            assert_eq!(asked.secs(), secs);
+            (MessageType::Nak, MessageType::Ack)
+        };
+        let mut lease = reply(&asked, kind, 1, [192, 0, 2, 30], &options.concat());
+        // The router is in the `file` field.
+        lease[108..115].copy_from_slice(&[3, 4, 192, 0, 2, 1, 255]);
+        for message in [reply(&asked, other, 2, [0; 4], &[255]), lease] {
+            socket
+                .send_to(&message, (Ipv4Addr::BROADCAST, 68))
+                .await
+                .unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_odd_lease_applies_despite_other_servers() {
+    if !in_a_namespace("servers::an_odd_lease_applies_despite_other_servers") {
+        return;
+    }
+    links();
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = ourselves(&server_namespace(), "servers::three_servers");
+    let _server = Server(server.env(SERVE, "1").spawn().unwrap());
+    let management = start(on_nic0(AddressMode::Dhcp), folder.path());
+    let state = until(&management, is_up).await;
+    assert_eq!(state.address, Ipv4Net::parse("192.0.2.30/32"));
+    assert_eq!(state.hostname.as_deref(), Some("rack-7"));
+    assert!(ip_shows("route get 198.51.100.1").contains("via 192.0.2.1"));
+    assert!(ip_shows("link show nic0").contains("mtu 1400"));
+
+    management.set(on_nic0(cables::with_gateway())).unwrap();
+    until(&management, |it| it.hostname.is_none()).await;
+    assert!(ip_shows("link show nic0").contains("mtu 1500"));
+}
