@@ -170,3 +170,13 @@ pub struct LogLine {
     /// Message and structured fields.
     pub message: String,
 }
+
+/// The name that tells this cluster from others.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterName {
+    /// Name. Absent if the cluster has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<Name>,
+}

@@ -16,6 +16,7 @@ use crate::memory_tier::MemoryTierSet;
 use crate::migration::EvacuationPlan;
 use crate::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
 use crate::shutdown::{ClusterShutdown, ShutdownRequest};
+use crate::system::ClusterName;
 use crate::system::PowerRequest;
 
 const GIVE_UP: Query = Query {
@@ -100,6 +101,10 @@ endpoints! {
     address_get(): hosts Get "/address", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterAddress>;
     /// Sets or removes the cluster's virtual IP address, which follows the leader.
     address_set(): hosts Put "/address", [ClusterAdmin on Cluster], AnyHost, Run, Json<ClusterAddressSet> => 200 Json<ClusterAddress>;
+    /// Returns the cluster's name.
+    cluster_name_get(): hosts Get "/cluster-name", [Authenticated], AnyHost, Run, NoBody => 200 Json<ClusterName>;
+    /// Sets or removes the cluster's name.
+    cluster_name_set(): hosts Put "/cluster-name", [ClusterAdmin on Cluster], AnyHost, Run, Json<ClusterName> => 200 Json<ClusterName>;
 
     /// Returns the progress of a cluster shutdown, or a preview if none is in progress.
     shutdown_get(): hosts Get "/shutdown", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<ClusterShutdown>;

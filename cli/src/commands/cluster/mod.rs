@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use api::client::Client;
 use api::failover::{LostVm, Reserve, ReserveSet};
 use api::hosts::{HostPhase, Voting};
-use api::names::Ref;
+use api::names::{Name, Ref};
 use api::placement::{ClusterAddressSet, Placement, PlacementSet};
 use clap::Subcommand;
 use serde_json::json;
@@ -38,6 +38,11 @@ pub(super) enum Command {
     Reserve {
         /// Number of host failures to reserve memory for; 0 disables the reserve
         hosts: Option<u32>,
+    },
+    /// Show or set the name that the dashboard shows for this cluster
+    Name {
+        /// New name
+        name: Option<Name>,
     },
     /// Show or set the placement policy
     Placement {
@@ -113,6 +118,15 @@ pub(super) async fn run(
                 &reserve,
                 format!("failover reserve: {}", describe(&reserve)),
             )
+        }
+        Command::Name { name } => {
+            let mut current = client()?.cluster_name_get().await?;
+            if name.is_some() {
+                current.name = name;
+                client()?.cluster_name_set(&current).await?;
+            }
+            let name = current.name.as_ref().map_or("none", Name::as_str);
+            output.object(&current, format!("cluster name: {name}"))
         }
         Command::Placement { placement } => {
             let policy = match placement.map(Placement::from) {

@@ -6,6 +6,7 @@ use api::ApiError;
 use api::failover::ReserveSet;
 use api::joining::AuthorityRenewed;
 use api::placement::{ClusterAddress, ClusterAddressSet, PlacementSet};
+use api::system::ClusterName;
 use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply};
@@ -37,6 +38,20 @@ pub(super) async fn placement_set(call: Call) -> Result<Reply, ApiError> {
     let command = Command::PlacementSet { placement };
     let (revision, _) = call.propose("placement", command).await?;
     Reply::json(&set, revision)
+}
+
+pub(super) async fn cluster_name_get(call: Call) -> Result<Reply, ApiError> {
+    let (name, revision) = call.look(State::cluster_name)?;
+    let mut reply = ClusterName::default();
+    reply.name = name;
+    Reply::json(&reply, revision)
+}
+
+pub(super) async fn cluster_name_set(call: Call) -> Result<Reply, ApiError> {
+    let ClusterName { name, .. } = call.body()?;
+    call.propose("name", Command::ClusterNameSet { name })
+        .await?;
+    cluster_name_get(call).await
 }
 
 pub(super) async fn address_get(call: Call) -> Result<Reply, ApiError> {

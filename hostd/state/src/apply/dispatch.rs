@@ -89,6 +89,7 @@ impl Step<'_> {
             Command::ResourcePool { change } => resource_pools::apply(self, change),
             Command::BalancingSet { mode } => settings::set_balancing(self, *mode),
             Command::PlacementSet { placement } => settings::set_placement(self, *placement),
+            Command::ClusterNameSet { name } => Ok(settings::set_name(self, name.clone())),
             Command::AddressSet { address } => settings::set_address(self, *address),
             Command::RestoreConfirm => Ok(confirmation::confirm(self)),
             Command::AuthorityRenew { renewed } => Ok(settings::rotate_authority(self, renewed)),

@@ -11,6 +11,7 @@ use api::certificates::SiteCertificateSet;
 use api::email::EmailSettings;
 use api::joining::Authority;
 use api::monitoring::WebhookSet;
+use api::names::Name;
 use api::placement::Placement;
 use api::syslog::{SyslogContent, SyslogSettings};
 use api::users::AuditRecord;
@@ -102,5 +103,10 @@ impl State {
     /// By what a host is chosen for something new.
     pub fn placement(&self) -> Placement {
         self.placement
+    }
+
+    /// The name that an administrator has given the cluster.
+    pub fn cluster_name(&self) -> Option<Name> {
+        self.cluster_name.clone()
     }
 }

@@ -76,6 +76,8 @@ pub struct State {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) address: Option<Ipv4Addr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster_name: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) authority: Option<Renewed>,
     pub(crate) hosts: Table<HostRecord>,
     /// Hosts that asked to join and wait.

@@ -6,6 +6,7 @@ use api::balancing::BalancingMode;
 use api::certificates::SiteCertificateSet;
 use api::email::EmailSettings;
 use api::monitoring::WebhookSet;
+use api::names::Name;
 use api::placement::Placement;
 use api::syslog::SyslogSettings;
 use serde::{Deserialize, Serialize};
@@ -87,6 +88,11 @@ pub(crate) fn set_balancing(step: &mut Step<'_>, mode: BalancingMode) -> Result<
 pub(crate) fn set_placement(step: &mut Step<'_>, placement: Placement) -> Result<Outcome, Refused> {
     step.state.placement = placement;
     Ok(Outcome::default())
+}
+
+pub(crate) fn set_name(step: &mut Step<'_>, name: Option<Name>) -> Outcome {
+    step.state.cluster_name = name;
+    Outcome::default()
 }
 
 /// An administrator has another number of hosts in mind.

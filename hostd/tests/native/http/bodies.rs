@@ -82,6 +82,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("host_options_set", json!({"ntp_servers": ["192.0.2.1"]})),
         ("placement_set", json!({"placement": "pack"})),
         ("balancing_set", json!({"mode": "recommend"})),
+        ("cluster_name_set", json!({"name": "main"})),
         ("address_set", json!({"address": "192.0.2.10"})),
         ("shutdown_start", json!({"leave_stopped": true})),
         ("cluster_update_start", json!({"sha256": "0f".repeat(32)})),

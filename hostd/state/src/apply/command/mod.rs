@@ -236,6 +236,12 @@ pub enum Command {
         /// The new mode.
         mode: BalancingMode,
     },
+    /// Sets or removes the cluster's name.
+    ClusterNameSet {
+        /// The new name.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        name: Option<Name>,
+    },
     /// At which address whichever host leads answers, too.
     AddressSet {
         /// None if absent.

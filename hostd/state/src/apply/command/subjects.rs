@@ -155,6 +155,7 @@ impl Command {
             | Self::SyslogAuditSent { .. }
             | Self::BalancingSet { .. }
             | Self::AddressSet { .. }
+            | Self::ClusterNameSet { .. }
             | Self::AuthorityRenew { .. }
             | Self::RestoreConfirm
             | Self::LevelRaise { .. }
