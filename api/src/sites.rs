@@ -236,6 +236,12 @@ pub struct Replica {
     pub task: Option<TaskId>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
+    /// Whether this cluster is the VM's original site.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub home: bool,
+    /// Whether this copy becomes a standby after the other site has failed back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub handed_back: bool,
 }
 
 /// One moment of a VM, across all of its disks, that this cluster has received.

@@ -24,6 +24,10 @@ endpoints! {
     /// Outdated copies are shut down and backed up, and become standbys. Naming a VM that is
     /// already a source or standby dismisses its `replication_review` alert.
     site_reprotect(site): sites Post "/sites/{site}/reprotect", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;
+    /// Replicates recovered VMs to their original site. Once that site has failed back with all
+    /// their data and replicates them, the copies here become standbys. Reprotecting a VM by name
+    /// withdraws that consent.
+    site_hand_back(site): sites Post "/sites/{site}/hand-back", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;
     /// Lets protected VMs start although the other site cannot confirm that it has not taken over.
     site_allow_start(site): sites Post "/sites/{site}/allow-start", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicaSelection> => 204 NoBody;
     /// Ends the replication of VMs in this cluster, and deletes their recovery points. Standby VMs
@@ -51,4 +55,7 @@ endpoints! {
     recovery_plan_failover(plan): sites Post "/recovery-plans/{plan}/failover", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
     /// Brings back VMs that were failed over. The other site must reprotect them.
     recovery_plan_failback(plan): sites Post "/recovery-plans/{plan}/failback", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
+    /// Fails back, and then replicates the VMs to the other site again. That site must hand them
+    /// back.
+    recovery_plan_take_back(plan): sites Post "/recovery-plans/{plan}/take-back", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
 }

@@ -70,9 +70,15 @@ pub(super) enum Command {
     Failover(runs::Failover),
     /// Bring VMs that were failed over back to this cluster
     ///
-    /// Run `lqx site reprotect` at the other site first. Writes that this cluster had not
+    /// Run `lqx site hand-back` at the other site first. Writes that this cluster had not
     /// replicated before the failover are kept as a backup.
-    Failback(runs::Takeover),
+    Failback {
+        #[command(flatten)]
+        options: runs::Takeover,
+        /// Then replicate the VMs to the other site again
+        #[arg(long)]
+        reprotect: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -190,7 +196,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Test(options) => runs::test(client, &options, output).await,
         Command::Cleanup { plan, wait } => runs::cleanup(client, &plan, &wait, output).await,
         Command::Failover(options) => runs::failover(client, &options, output).await,
-        Command::Failback(options) => runs::failback(client, &options, output).await,
+        Command::Failback { options, reprotect } => {
+            runs::failback(client, &options, reprotect, output).await
+        }
     }
 }
 

@@ -141,6 +141,7 @@ pub(super) async fn failover(
 pub(super) async fn failback(
     client: &Client,
     options: &Takeover,
+    reprotect: bool,
     output: Output,
 ) -> Result<(), Failure> {
     let effect = "The VMs are shut down at both sites, and start here with the other site's data.";
@@ -148,7 +149,10 @@ pub(super) async fn failback(
         .confirmed_request(client, "Fail back", effect)
         .await?;
     let run = &options.run;
-    let accepted = client.recovery_plan_failback(&run.plan, &request).await?;
+    let accepted = match reprotect {
+        true => client.recovery_plan_take_back(&run.plan, &request).await?,
+        false => client.recovery_plan_failback(&run.plan, &request).await?,
+    };
     follow(client, accepted, &run.wait, output).await
 }
 

@@ -95,6 +95,8 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: LongWait,
     },
+    /// Replicate recovered VMs to their original site, and keep standbys once it has failed back
+    HandBack(Selection),
     /// Reverse replication after a failover; run it at both sites
     ///
     /// Recovered VMs become sources. Outdated copies are shut down and backed up, and become
@@ -224,6 +226,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Reprotect { selection, force } => {
             replicas::reprotect(client, &selection, force, output).await
         }
+        Command::HandBack(selection) => replicas::hand_back(client, &selection, output).await,
         Command::AllowStart(options) => replicas::allow_start(client, &options, output).await,
         Command::Release(options) => replicas::release(client, &options, output).await,
     }

@@ -147,6 +147,17 @@ pub(super) async fn reprotect(
     print(client, &selection.replicas(client).await?, output).await
 }
 
+pub(super) async fn hand_back(
+    client: &Client,
+    selection: &Selection,
+    output: Output,
+) -> Result<(), Failure> {
+    let request = selection.request(false);
+    client.site_hand_back(&selection.site, &request).await?;
+    note("next, run `lqx recovery failback --reprotect` at the other site");
+    print(client, &selection.replicas(client).await?, output).await
+}
+
 pub(super) async fn allow_start(
     client: &Client,
     options: &Override,
@@ -300,6 +311,7 @@ fn activity(replica: &Replica) -> &'static str {
         ReplicaRole::HandingOver => "shutting down for a planned failover",
         ReplicaRole::FailedOver => "the other site has taken over",
         ReplicaRole::Saving => "backing up this copy",
+        ReplicaRole::Recovered if !replica.home => "not replicated; see `lqx site hand-back`",
         ReplicaRole::Recovered => "not replicated; see `lqx site reprotect`",
         ReplicaRole::Source if replica.syncing => "syncing",
         ReplicaRole::Source | ReplicaRole::Standby if replica.point_at.is_none() => {

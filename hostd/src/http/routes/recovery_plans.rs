@@ -51,18 +51,22 @@ pub(super) async fn recovery_plan_cleanup(call: Call) -> Result<Reply, ApiError>
 }
 
 pub(super) async fn recovery_plan_test(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Test).await
+    run(call, RecoveryKind::Test, false).await
 }
 
 pub(super) async fn recovery_plan_failover(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Failover).await
+    run(call, RecoveryKind::Failover, false).await
 }
 
 pub(super) async fn recovery_plan_failback(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Failback).await
+    run(call, RecoveryKind::Failback, false).await
 }
 
-async fn run(call: Call, kind: RecoveryKind) -> Result<Reply, ApiError> {
+pub(super) async fn recovery_plan_take_back(call: Call) -> Result<Reply, ApiError> {
+    run(call, RecoveryKind::Failback, true).await
+}
+
+async fn run(call: Call, kind: RecoveryKind, reprotects: bool) -> Result<Reply, ApiError> {
     let mut request: RecoveryStart = call.body()?;
     let (plan, object) = plan_of(&call)?;
     let (site, _) = call.look(|state| state.recovery_plan(plan).map(|it| it.site))?;
@@ -76,10 +80,13 @@ async fn run(call: Call, kind: RecoveryKind) -> Result<Reply, ApiError> {
         RecoveryKind::Failover if request.planned => RecoveryKind::PlannedFailover,
         other => other,
     };
-    let command = site_command(SiteChange::Run {
-        plan,
-        kind,
-        request,
+    let command = site_command(match reprotects {
+        true => SiteChange::TakeBack { plan, request },
+        false => SiteChange::Run {
+            plan,
+            kind,
+            request,
+        },
     });
     call.accept("plan", &object, command, view).await
 }

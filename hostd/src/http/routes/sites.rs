@@ -59,6 +59,11 @@ pub(super) async fn site_reprotect(call: Call) -> Result<Reply, ApiError> {
     change_replicas(call, change).await
 }
 
+pub(super) async fn site_hand_back(call: Call) -> Result<Reply, ApiError> {
+    let change = |site, selection| SiteChange::HandBack { site, selection };
+    change_replicas(call, change).await
+}
+
 pub(super) async fn site_allow_start(call: Call) -> Result<Reply, ApiError> {
     let change = |site, selection| SiteChange::AllowStart { site, selection };
     change_replicas(call, change).await

@@ -426,3 +426,33 @@ fn a_wrong_clock_neither_shortens_nor_extends_a_wait() {
             .contains("did not shut down")
     );
 }
+
+#[test]
+fn handing_back_does_not_let_the_other_site_overwrite_unsent_writes() {
+    let mut world = world();
+    let task = begin(&mut world, Failover);
+    world.ok(Command::TaskCancel { task });
+    let (site, selection) = (SITE, ReplicaSelection::default());
+    change(&mut world, SiteChange::HandBack { site, selection });
+    assert_eq!(standby(&world, WEB).role, ReplicaRole::Source);
+
+    // The other site claims the VMs without a handover.
+    let (mut status, asked_revision) = (world.state.site_status(SITE), world.state.revision());
+    for vm in &mut status.vms {
+        vm.epoch += 1;
+    }
+    change(
+        &mut world,
+        SiteChange::Status {
+            site,
+            asked_revision,
+            status,
+        },
+    );
+    wait(&mut world, 2);
+    let web = world.state.replica_view(standby(&world, WEB), world.at);
+    assert_eq!(
+        (web.role, web.handed_back),
+        (ReplicaRole::FailedOver, false)
+    );
+}

@@ -274,6 +274,13 @@ fn a_planned_failover_leaves_nothing_to_keep_unless_the_copy_changes() {
 }
 
 #[test]
+fn a_vm_at_its_original_site_cannot_be_handed_back() {
+    let (site, selection) = (SITE, all(false));
+    let refusal = protected().refused(command(SiteChange::HandBack { site, selection }));
+    assert!(refusal.contains("recovered here"), "{refusal}");
+}
+
+#[test]
 fn an_abandoned_handover_restarts_a_guest_that_shuts_down_late() {
     let mut world = protected();
     answer(&mut world, |it| it.request = FINAL);

@@ -258,6 +258,8 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("site_create", json!({"name": "dr"})),
         ("site_update", json!({"lock_hours": 1})),
         ("site_sync", json!({"vms": []})),
+        ("site_hand_back", json!({"vms": []})),
+        ("recovery_plan_take_back", json!({"vms": []})),
         ("site_reprotect", json!({"vms": []})),
         ("site_allow_start", json!({"vms": []})),
         ("site_release", json!({"vms": []})),

@@ -286,6 +286,8 @@ fn of_site(change: &SiteChange) -> Vec<Subject> {
         | SiteChange::Delete { .. }
         | SiteChange::Sync { .. }
         | SiteChange::Reprotect { .. }
+        | SiteChange::HandBack { .. }
+        | SiteChange::TakeBack { .. }
         | SiteChange::AllowStart { .. }
         | SiteChange::Release { .. }
         | SiteChange::Status { .. }

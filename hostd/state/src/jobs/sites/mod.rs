@@ -87,6 +87,11 @@ pub enum SiteChange {
         site: SiteId,
         selection: ReplicaSelection,
     },
+    /// Replicates recovered VMs to their original site, and agrees to their failback.
+    HandBack {
+        site: SiteId,
+        selection: ReplicaSelection,
+    },
     /// Lets VMs start without the other site's confirmation.
     AllowStart {
         site: SiteId,
@@ -143,6 +148,11 @@ pub enum SiteChange {
         kind: RecoveryKind,
         request: RecoveryStart,
     },
+    /// Begins a failback that ends by reversing replication.
+    TakeBack {
+        plan: RecoveryPlanId,
+        request: RecoveryStart,
+    },
     /// Ends a test and deletes its objects.
     Cleanup { plan: RecoveryPlanId },
 }
@@ -159,6 +169,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
         SiteChange::Delete { site } => pairing::delete(step, *site),
         SiteChange::Sync { site, selection } => sending::sync(step, *site, selection),
         SiteChange::Reprotect { site, selection } => ownership::reprotect(step, *site, selection),
+        SiteChange::HandBack { site, selection } => ownership::hand_back(step, *site, selection),
         SiteChange::AllowStart { site, selection } => {
             ownership::allow_start(step, *site, selection)
         }
@@ -203,6 +214,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
             kind,
             request,
         } => runs::begin(step, *plan, *kind, request),
+        SiteChange::TakeBack { plan, request } => runs::take_back(step, *plan, request),
         SiteChange::Cleanup { plan } => runs::cleanup(step, *plan),
     }
 }

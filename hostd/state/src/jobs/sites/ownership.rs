@@ -64,7 +64,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
             it.receiving.is_unconfirmed |=
                 it.role == ReplicaRole::Standby && !it.receiving.is_released;
             (it.sending.saving, it.sending.is_clean) = (None, false);
-            it.sending.was_running = false;
+            (it.sending.was_running, it.sending.is_handed_back) = (false, false);
             withdraw_answer(&mut it.sending);
         });
     }
@@ -106,6 +106,7 @@ pub(super) fn fence(step: &mut Step<'_>, vm: VmId) {
         it.former_objects = references.map(|it| it.objects).unwrap_or_default();
         it.sending = Sending {
             is_clean,
+            is_handed_back: it.sending.is_handed_back,
             confirmed: it.sending.confirmed.take(),
             ..Sending::default()
         };
@@ -188,7 +189,7 @@ pub(super) fn reprotect(
     site: SiteId,
     selection: &ReplicaSelection,
 ) -> Result<Outcome, Refused> {
-    let (adjective, now) = ("known to be failed over", step.at);
+    let adjective = "known to be failed over";
     for vm in protection::select(step.state, site, selection, adjective, |it| {
         !is_in_doubt(it)
     })? {
@@ -196,22 +197,45 @@ pub(super) fn reprotect(
             let is_reversed = matches!(it.role, ReplicaRole::Source | ReplicaRole::Standby);
             it.review
                 .take_if(|_| is_reversed && !selection.vms.is_empty());
+            it.sending.is_handed_back &= selection.vms.is_empty();
         });
         if step.state.vm(vm).is_some() {
             unconfirmed::resume(step, vm, selection.force);
         }
         begin_saving(step, vm);
-        change_replica(step, vm, |it| {
-            if it.role == ReplicaRole::Recovered {
-                it.set_role(ReplicaRole::Source, now);
-                it.sending = Sending {
-                    is_reprotected: true,
-                    ..Sending::default()
-                };
-            }
-        });
+        become_source(step, vm);
     }
     Ok(Outcome::object(site.0))
+}
+
+pub(super) fn hand_back(
+    step: &mut Step<'_>,
+    site: SiteId,
+    selection: &ReplicaSelection,
+) -> Result<Outcome, Refused> {
+    let applies: fn(&ReplicaRecord) -> bool = |it| {
+        let is_owner = matches!(it.role, ReplicaRole::Recovered | ReplicaRole::Source);
+        is_owner && !it.is_home() && !is_in_doubt(it)
+    };
+    for vm in protection::select(step.state, site, selection, "recovered here", applies)? {
+        become_source(step, vm);
+        change_replica(step, vm, |it| it.sending.is_handed_back = true);
+    }
+    Ok(Outcome::object(site.0))
+}
+
+/// Begins to replicate a recovered VM.
+pub(super) fn become_source(step: &mut Step<'_>, vm: VmId) {
+    let now = step.at;
+    change_replica(step, vm, |it| {
+        if it.role == ReplicaRole::Recovered && !is_in_doubt(it) {
+            it.set_role(ReplicaRole::Source, now);
+            it.sending = Sending {
+                is_reprotected: true,
+                ..Sending::default()
+            };
+        }
+    });
 }
 
 /// Begins to turn a VM that was failed over into a standby, or retries that at once.
@@ -236,8 +260,13 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             ReplicaRole::Source if replica.sending.was_running => restart(step, site, vm, since),
             ReplicaRole::Source | ReplicaRole::Standby | ReplicaRole::Recovered => continue,
             ReplicaRole::FailedOver => {
+                let is_sent = (replica.peer.as_ref()).is_some_and(|it| sending::sends(it.role));
+                let is_back = replica.sending.is_handed_back && replica.sending.is_clean && is_sent;
                 // A guest that was left running has rebooted.
                 abort_start(step, vm);
+                if is_back {
+                    begin_saving(step, vm);
+                }
                 continue;
             }
             ReplicaRole::HandingOver => shut_down(step, site, vm, since),

@@ -76,6 +76,8 @@ impl State {
             start_held: sending.held_since.is_some(),
             saved_backup: replica.saved_backup.filter(|id| self.backup(*id).is_some()),
             task: replica.job,
+            home: replica.is_home(),
+            handed_back: sending.is_handed_back && (sends || sending.is_clean),
             condition: (replica.condition.clone())
                 .or_else(|| self.standby_copy_problem(replica))
                 .or_else(|| peer_standby_problem(replica, since)),

@@ -249,6 +249,9 @@ pub struct Sending {
     /// The backup that the role `Saving` is writing or verifying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saving: Option<BackupId>,
+    /// An administrator has agreed that this copy becomes a standby after a clean handover.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_handed_back: bool,
 }
 
 /// What a standby remembers.
@@ -359,6 +362,9 @@ pub struct RunRecord {
     pub is_cleaning: bool,
     /// The run was ended early, before any of its VMs had failed.
     pub is_interrupted: bool,
+    /// The recovered VMs become sources when the run ends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reprotects: bool,
 }
 
 /// Everything that a cluster stores about other sites.

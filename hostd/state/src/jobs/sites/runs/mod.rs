@@ -15,13 +15,13 @@ mod test_vms;
 mod waits;
 
 use api::ids::{BackupId, RecoveryPlanId, VmId};
-use api::recovery_plans::{RecoveryKind, RecoveryPhase, RecoveryVm};
+use api::recovery_plans::{RecoveryKind, RecoveryPhase, RecoveryStart, RecoveryVm};
 use api::tasks::Task;
 use api::units::{Millis, Percent};
 use api::{ApiError, ErrorCode};
 
 pub(crate) use self::request::begin;
-use super::plans;
+use super::{ownership, plans};
 use crate::records::sites::{PlanRecord, RunRecord};
 use crate::records::{Outcome, Refused, State};
 use crate::rules::sites::has_result;
@@ -100,6 +100,20 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, run: &mut RunRecord, now: Opt
     if !run.is_cleaning {
         finish(step, run, None);
     }
+}
+
+/// Begins a failback that ends by reversing replication.
+pub(crate) fn take_back(
+    step: &mut Step<'_>,
+    id: RecoveryPlanId,
+    request: &RecoveryStart,
+) -> Result<Outcome, Refused> {
+    let outcome = begin(step, id, RecoveryKind::Failback, request)?;
+    if let Some(mut run) = plans::get(step.state, id)?.failover.clone() {
+        run.reprotects = true;
+        store(step, id, run);
+    }
+    Ok(outcome)
 }
 
 /// Ends a plan's test, and begins to delete its objects. Idempotent.
@@ -225,6 +239,9 @@ fn interrupt(step: &mut Step<'_>, run: &mut RunRecord, error: ApiError) {
 fn finish(step: &mut Step<'_>, run: &mut RunRecord, error: Option<ApiError>) {
     if !run.is_active() {
         return;
+    }
+    for entry in run.report.vms.iter().filter(|_| run.reprotects) {
+        ownership::become_source(step, entry.vm);
     }
     let error = error.or_else(|| first_failure(&run.report.vms));
     run.report.ended_at = Some(step.at);

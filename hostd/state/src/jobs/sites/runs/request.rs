@@ -95,6 +95,7 @@ pub(crate) fn begin(
         networks: Vec::new(),
         is_cleaning: false,
         is_interrupted: false,
+        reprotects: false,
     };
     store(step, id, run);
     Ok(Outcome::task(id.0, task))
