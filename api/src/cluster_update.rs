@@ -114,6 +114,9 @@ pub struct ClusterUpdate {
     pub hosts: Vec<ClusterUpdateHost>,
     /// Cause of the failure.
     pub error: Option<ApiError>,
+    /// Whether the update failed because it was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
 }
 
 /// One host in the plan of a cluster update.

@@ -85,6 +85,18 @@ pub struct ApiError {
     /// Request ID, also recorded in the host log and audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
+    /// The hint as data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
+}
+
+/// Advice that a client can offer as a button. It concerns the object that reports the problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Remedy {
+    /// ID of the operation that helps, such as `site_allow_start`. Let the user confirm it.
+    pub operation: String,
+    /// The advice without command lines, to show beside the button.
+    pub text: String,
 }
 
 impl ApiError {
@@ -96,6 +108,7 @@ impl ApiError {
             message: message.into(),
             hint: hint.into(),
             request_id: None,
+            remedy: None,
         }
     }
 }

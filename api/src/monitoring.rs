@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::error::Remedy;
 use crate::events::Noun;
 use crate::ids::{HostId, PoolId};
 use crate::names::Name;
@@ -96,6 +97,9 @@ pub struct Alert {
     pub message: String,
     /// Suggested action.
     pub hint: String,
+    /// The hint as data. Set only in the list of alerts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }
 
 /// Destination of alert notifications.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::error::Remedy;
 use crate::ids::{BackupId, RecoveryPlanId, TaskId, VmId};
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
@@ -85,6 +86,24 @@ pub struct RecoveryPlan {
     pub created_at: Millis,
     /// Cluster revision of the last change to the settings.
     pub revision: u64,
+    /// `problems`, with one entry for each cause.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub causes: Vec<RecoveryProblem>,
+    /// When a test last succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub test_passed_at: Option<Millis>,
+}
+
+/// What would keep VMs from being recovered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RecoveryProblem {
+    /// The affected VMs. Empty for a problem of the plan itself.
+    pub vms: Vec<Name>,
+    /// The cause, and what to do.
+    pub message: String,
+    /// The message as data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }
 
 /// Request to test, fail over or fail back a plan.
@@ -164,6 +183,9 @@ pub struct RecoveryRun {
     pub needs_cleanup: bool,
     /// The VMs, in start order.
     pub vms: Vec<RecoveryVm>,
+    /// Whether the run failed because it was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
 }
 
 /// A VM in a run.
@@ -193,4 +215,7 @@ pub struct RecoveryVm {
     pub agent_at: Option<Millis>,
     /// What the VM is waiting for, or why it failed.
     pub message: Option<String>,
+    /// The message as data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }

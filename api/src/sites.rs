@@ -1,8 +1,11 @@
 //! Replication of VMs between two paired clusters. Failover is in [`crate::recovery_plans`].
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::condition::Condition;
+use crate::error::Remedy;
 use crate::ids::{BackupId, BackupTargetId, HostId, ProjectId, SiteId, TaskId, VmId};
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
@@ -163,6 +166,9 @@ pub struct Site {
     pub created_at: Millis,
     /// Cluster revision of the last change to the settings.
     pub revision: u64,
+    /// The condition's `next` as data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }
 
 /// The replicated VMs to which a request applies.
@@ -242,6 +248,10 @@ pub struct Replica {
     /// Whether this copy becomes a standby after the other site has failed back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub handed_back: bool,
+    /// The other site's names for the `networks`, `pools` and `projects` in a standby's newest
+    /// point. They are the keys for a recovery plan's mappings.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub uses: BTreeMap<String, Vec<Name>>,
 }
 
 /// One moment of a VM, across all of its disks, that this cluster has received.

@@ -183,4 +183,10 @@ pub struct Task {
     pub ended_at: Option<Millis>,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
+    /// Whether the task failed because it was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
+    /// Whether the running task waits until a user resumes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }

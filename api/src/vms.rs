@@ -34,6 +34,7 @@ use crate::affinity::Affinity;
 use crate::backing::Backing;
 use crate::cloud_init::CloudInitStatus;
 use crate::condition::Condition;
+use crate::error::Remedy;
 use crate::failover::{Failover, OnHang, OnHostLoss, RestartPriority};
 use crate::folders::Folder;
 use crate::graphics::Graphics;
@@ -445,6 +446,9 @@ pub struct Vm {
     /// Failover details, if the VM's latest start was a failover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
+    /// The condition's `next` as data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<Box<Remedy>>,
 }
 }
 

@@ -28,6 +28,9 @@ fn a_clone_task_shows_its_copy_and_can_be_cancelled() {
     lab.ok(&format!("task cancel {parent}"));
     lab.prints(1, &format!("task wait {parent}"), "cancelled");
     lab.prints(1, &format!("task cancel {parent}"), "too late");
+    let ended = lab.json(&format!("task show {parent}"));
+    assert_eq!(ended["cancelled"], true);
+    assert_eq!(ended["phase"]["failed"]["error"]["code"], "wrong_phase");
     assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
     assert_eq!(lab.names("vm list"), ["web"]);
 

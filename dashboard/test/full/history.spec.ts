@@ -55,7 +55,7 @@ test("a failed task names its cause, user and host", async ({ page, ui, api }) =
   await expect(ui.dialog.getByRole("alert")).toContainText("migration was cancelled");
   await expect(ui.dialog).toContainText(/Object\s*stuck.*Host\s*dev-1.*User\s*admin/);
   await page.goto("/timeline?severity=warning");
-  await expect(ui.row("Migrate VM failed")).toContainText(/cancelled.*stuck.*dev-1.*admin/);
+  await expect(ui.row("Migrate VM cancelled")).toContainText(/cancelled.*stuck.*dev-1.*admin/);
 });
 
 test("the mail settings keep the password without showing it", async ({ page, ui }) => {

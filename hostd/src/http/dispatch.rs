@@ -520,6 +520,7 @@ pub(super) fn refuse(id: RequestId, mut error: ApiError) -> Response {
     let status = status(error.code);
     tracing::debug!(code = ?error.code, message = error.message, "refused");
     error.request_id = Some(id.to_string());
+    error.remedy = hostd_state::rules::query::advice::remedy(&error.hint);
     let body = serde_json::to_vec(&error).unwrap_or_default();
     let mut response = whole("application/json", body.into());
     *response.status_mut() = status;

@@ -360,6 +360,7 @@ pub(super) fn alert(kind: &str, severity: Severity, message: String, hint: &str)
         object_kind: None,
         object: None,
         object_name: None,
+        remedy: None,
         message,
         hint: hint.to_owned(),
     }

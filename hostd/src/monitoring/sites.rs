@@ -8,6 +8,7 @@ use api::sites::{Replica, ReplicaRole, SITE_VMS_MAX};
 use api::units::Millis;
 use api::vms::VmPhase;
 use hostd_state::State;
+use hostd_state::rules::query::advice;
 use hostd_state::sites::{PlanRecord, SiteRecord};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -55,6 +56,7 @@ fn blocked(state: &State, plan: &PlanRecord) -> Option<Alert> {
         "recovery plan `{name}` has a problem: {}",
         obstacles.first()?
     );
+    let message = advice::remedy(&message).map_or(message, |it| it.text);
     let hint = "`lqx recovery show` lists all problems";
     let alert = alert("recovery_plan_problem", Warning, message, hint);
     Some(named(alert, plan.id.0, name))

@@ -188,6 +188,7 @@ pub(super) fn state(run: &RecoveryRun) -> String {
     match (run.ended_at, &run.error) {
         (None, _) => format!("running since {}", time(run.started_at)),
         (Some(at), None) => format!("succeeded at {}", time(at)),
+        (Some(at), Some(_)) if run.cancelled => format!("cancelled at {}", time(at)),
         (Some(at), Some(_)) => format!("failed at {}", time(at)),
     }
 }

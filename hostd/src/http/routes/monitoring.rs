@@ -5,6 +5,7 @@ use api::monitoring::{Notification, Webhook, WebhookSet};
 use api::syslog::SyslogSettings;
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
+use hostd_state::rules::query::advice;
 use hostd_state::web::WebSetting;
 use uuid::Uuid;
 
@@ -55,7 +56,10 @@ pub(super) async fn capacity_list(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn alert_list(call: Call) -> Result<Reply, ApiError> {
-    let alerts = monitor(&call)?.alerts().await;
+    let mut alerts = monitor(&call)?.alerts().await;
+    for alert in &mut alerts {
+        alert.remedy = advice::remedy(&alert.hint);
+    }
     call.list(|_| alerts)
 }
 

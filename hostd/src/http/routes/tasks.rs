@@ -25,7 +25,7 @@ pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
         let tasks = state.tasks().rev();
         let tasks = tasks.filter(|task| selected.is_none_or(|project| task.project == project));
         let visible = tasks.filter(|task| sees_task(state, &call.admission.rights, task));
-        visible.map(view).collect()
+        visible.map(|task| state.task_view(task)).collect()
     })?;
     call.page(items, revision, RECENT)
 }
@@ -47,7 +47,7 @@ pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
     let (found, revision) = call.look(|state| {
         find(&call, state, id).map(|task| Task {
             may_cancel: cancel::is_offered(state, task) && may_cancel(&call, state, task).is_ok(),
-            ..view(task)
+            ..state.task_view(task)
         })
     })?;
     Reply::json(&found.ok_or_else(|| not_found("task", id))?, revision)
@@ -69,7 +69,7 @@ pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
         },
     };
     let (revision, _) = call.propose(&task.to_string(), command).await?;
-    let now = call.now("task", |state| state.task(task).map(view))?;
+    let now = call.now("task", |state| Some(state.task_view(state.task(task)?)))?;
     Reply::json(&now, revision)
 }
 
@@ -89,13 +89,6 @@ fn may_cancel(call: &Call, state: &State, task: &Task) -> Result<(), ApiError> {
         authorize(state, &call.admission.rights, *action, resource)?;
     }
     Ok(())
-}
-
-fn view(task: &Task) -> Task {
-    Task {
-        title: task.title.clone().or_else(|| Some(task.kind.title())),
-        ..task.clone()
-    }
 }
 
 /// Uses the caller's current rights, which may change during a wait.

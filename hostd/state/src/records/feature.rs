@@ -169,6 +169,8 @@ features! {
     WholeSnapshots = 6,
     /// Clones heed their source as a group member, and restores ignore deleted volumes.
     CopyPlacement = 6,
+/// A recovery plan remembers its last successful test.
+PassedTests = 6,
 }
 
 impl State {

@@ -279,6 +279,7 @@ fn an_alert_is_recorded_once_when_raised_and_once_when_resolved() {
         object_kind: None,
         object: Some(HOST.0),
         object_name: None,
+        remedy: None,
         message: "90% full".into(),
         hint: String::new(),
     };

@@ -456,3 +456,32 @@ fn handing_back_does_not_let_the_other_site_overwrite_unsent_writes() {
         (ReplicaRole::FailedOver, false)
     );
 }
+
+#[test]
+fn a_missing_mapping_is_one_cause_with_a_remedy() {
+    let mut world = world();
+    world.ok(edit(&world, |spec| spec.networks.clear()));
+    let causes = world.state.recovery_plan_view(plan(&world)).causes;
+    assert_eq!((causes.len(), causes[0].vms.len()), (1, 2));
+    let remedy = causes[0].remedy.as_ref().unwrap();
+    assert_eq!(remedy.operation, "recovery_plan_update");
+    assert!(remedy.text.contains("`prod`") && !remedy.text.contains("lqx"));
+    let web = world.state.replica_view(standby(&world, WEB), world.at);
+    assert_eq!(web.uses["networks"], [name("prod")]);
+
+    let foreign = format!("the other site reports: {}", causes[0].message);
+    assert_eq!(hostd_state::rules::query::advice::remedy(&foreign), None);
+}
+
+#[test]
+fn a_cancelled_test_keeps_the_time_of_the_last_successful_one() {
+    let (mut world, test) = testing(RecoveryStart::default());
+    wait(&mut world, 60);
+    confirm_cleanup(&mut world, &test);
+    let passed_at = report(&world).ended_at.unwrap();
+    let task = begin(&mut world, Test);
+    world.ok(Command::TaskCancel { task });
+    let view = world.state.recovery_plan_view(plan(&world));
+    assert!(view.test.unwrap().cancelled);
+    assert_eq!(view.test_passed_at, Some(passed_at));
+}

@@ -210,6 +210,9 @@ fn after_an_outage_only_a_newer_status_lets_a_vm_start() {
     assert_eq!(world.vm(WEB).want(), Want::Nothing);
     let condition = world.state.vm_view(world.vm(WEB)).condition;
     assert_eq!(condition.unwrap().code, "awaits_site");
+    let remedy = world.state.vm_view(world.vm(WEB)).remedy.unwrap();
+    assert_eq!(remedy.operation, "site_allow_start");
+    assert!(remedy.text.ends_with("does not run there, allow the start"));
     answer(&mut world, |_| ());
     assert_eq!(world.vm(WEB).want(), Want::Up { generation: 2 });
 

@@ -21,8 +21,6 @@ use crate::output::{Output, joined, note, word};
 use crate::waiting::{bytes_bar, retry};
 
 const POLL: Duration = Duration::from_secs(1);
-/// The message of a cancellation, which shares its error code with other failures.
-const CANCELLED: &str = "the task was cancelled";
 
 pub(super) fn is_active(status: &ClusterUpdate) -> bool {
     matches!(status.phase, Phase::Running | Phase::Paused)
@@ -45,9 +43,9 @@ pub(super) async fn control(
     };
     let status = if_supported(status)?;
     let status = status.ok_or_else(|| Failure::unsupported("updates that the cluster runs"))?;
-    let phase = match &status.error {
-        Some(error) if error.message == CANCELLED => "cancelled".to_owned(),
-        _ => word(&status.phase),
+    let phase = match status.cancelled {
+        true => "cancelled".to_owned(),
+        false => word(&status.phase),
     };
     let mut lines = vec![match &status.image {
         Some(image) => format!("update to {}: {phase}", image.version),

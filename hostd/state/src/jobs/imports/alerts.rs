@@ -51,6 +51,7 @@ fn left_behind(snapshot: &SourceSnapshot, now: Millis) -> Option<Alert> {
         object_kind: None,
         object: None,
         object_name: None,
+        remedy: None,
         message: format!("snapshot `{name}` may remain on source VM {vm}: {why}"),
         hint: "correct the cause, or delete the snapshot in vSphere and run \
                `lqx import snapshot abandon`"
@@ -72,6 +73,7 @@ fn of_entry(state: &State, (plan, index): (&PlanRecord, usize), now: Millis, all
             object_name: vm.map(|vm| vm.name.clone()),
             message: format!("VM `{name}` {what}: {why}"),
             hint: hint.to_owned(),
+            remedy: None,
         });
     };
     let depends = entry.has_dependent_guest(state);

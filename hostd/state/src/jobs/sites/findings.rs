@@ -1,5 +1,7 @@
 //! Lists what would stop a failover, what it would leave out, and what 0.4.0 may have got wrong.
 
+use std::collections::BTreeMap;
+
 use api::ids::VmId;
 use api::names::{Name, Ref};
 use api::sites::ReplicaRole;
@@ -63,14 +65,7 @@ pub(super) fn warnings(state: &State, plan: &PlanRecord) -> Vec<String> {
         let (point, name) = (&stored.contents, state.replica_name(replica));
         let own = omissions(state, replica, point).into_iter();
         all.extend(own.map(|it| format!("VM `{name}`: {it}")));
-        for nic in &point.config.nics {
-            if let Ref::Name(name) = &nic.network {
-                used.push(("network", name.clone()));
-            }
-        }
-        let pools = (0..point.disks.len()).filter_map(|it| source_pool(replica, point, it));
-        used.extend(pools.map(|it| ("pool", it)));
-        used.extend(mapping::source_project(replica, point).map(|it| ("project", it.clone())));
+        used.extend(used_names(replica, point));
     }
     let spec = &plan.spec;
     for (noun, map) in [
@@ -86,6 +81,33 @@ pub(super) fn warnings(state: &State, plan: &PlanRecord) -> Vec<String> {
         }
     }
     all
+}
+
+/// The names in a standby's newest point, by the field of a plan that maps them.
+pub(super) fn uses(state: &State, replica: &ReplicaRecord) -> BTreeMap<String, Vec<Name>> {
+    let mut all = BTreeMap::<String, Vec<Name>>::new();
+    if replica.role == ReplicaRole::Standby
+        && let Ok(point) = choose_point(state, replica, None)
+        && let Ok((_, stored)) = catalog::readable(state, point.backup)
+    {
+        for (noun, name) in used_names(replica, &stored.contents) {
+            all.entry(format!("{noun}s")).or_default().push(name);
+        }
+    }
+    all
+}
+
+fn used_names(replica: &ReplicaRecord, point: &Contents) -> Vec<(&'static str, Name)> {
+    let mut used = Vec::new();
+    for nic in &point.config.nics {
+        if let Ref::Name(name) = &nic.network {
+            used.push(("network", name.clone()));
+        }
+    }
+    let pools = (0..point.disks.len()).filter_map(|it| source_pool(replica, point, it));
+    used.extend(pools.map(|it| ("pool", it)));
+    used.extend(mapping::source_project(replica, point).map(|it| ("project", it.clone())));
+    used
 }
 
 fn source_pool(replica: &ReplicaRecord, point: &Contents, disk: usize) -> Option<Name> {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{RecoveryPlanId, SiteId, VmId};
 use api::names::{Name, Ref};
-use api::recovery_plans::{RECOVERY_PLANS_MAX, RecoveryPlan, RecoveryPlanSpec};
+use api::recovery_plans::{
+    RECOVERY_PLANS_MAX, RecoveryPlan, RecoveryPlanSpec, RecoveryProblem, RecoveryRun,
+};
 use api::sites::ReplicaRole;
 use uuid::Uuid;
 
@@ -13,6 +15,7 @@ use super::{findings, fresh_id, runs};
 use crate::jobs::backups::free_name;
 use crate::records::sites::{PlanRecord, ReplicaRecord, RunRecord};
 use crate::records::{Outcome, Refused, State};
+use crate::rules::query::advice;
 use crate::transitions::{Step, pools};
 
 const NOUN: &str = "recovery plan";
@@ -35,10 +38,21 @@ impl State {
             plan.covers(it) && !is_sent && !it.receiving.is_released
         };
         let selected: Vec<&ReplicaRecord> = self.replicas().filter(is_selected).collect();
-        let mut problems = Vec::new();
+        let (mut problems, mut causes) = (Vec::new(), Vec::<RecoveryProblem>::new());
+        let mut add = |vm: Option<&Name>, message: String| {
+            problems.push(vm.map_or_else(|| message.clone(), |vm| format!("VM `{vm}`: {message}")));
+            match causes.iter_mut().find(|it| it.message == message) {
+                Some(known) => known.vms.extend(vm.cloned()),
+                None => causes.push(RecoveryProblem {
+                    vms: Vec::from_iter(vm.cloned()),
+                    remedy: advice::remedy(&message),
+                    message,
+                }),
+            }
+        };
         for replica in &selected {
             if replica.is_orphan() && replica.role != ReplicaRole::Recovered {
-                problems.push(format!("VM `{}`: {ORPHAN}", vm_name(self, replica)));
+                add(Some(vm_name(self, replica)), ORPHAN.to_owned());
                 continue;
             } else if replica.role != ReplicaRole::Standby {
                 continue;
@@ -47,24 +61,38 @@ impl State {
                 .and_then(|point| mapping::config(self, plan, replica, point.backup));
             let condition = replica.condition.as_ref().map(|it| it.cause.clone());
             if let Some(cause) = config.err().map(|it| runs::explain(&it)).or(condition) {
-                problems.push(format!("VM `{}`: {cause}", vm_name(self, replica)));
+                add(Some(vm_name(self, replica)), cause);
             }
         }
         let spec = &plan.spec;
-        problems.extend(findings::deleted_targets(self, plan));
+        for message in findings::deleted_targets(self, plan) {
+            add(None, message);
+        }
         RecoveryPlan {
             id: plan.id,
             name: spec.name.clone(),
             spec: spec.clone(),
             selected_vms: selected.iter().map(|it| it.vm).collect(),
             problems,
+            causes,
+            test_passed_at: plan.test_passed_at(),
             warnings: findings::warnings(self, plan),
-            test: plan.test.as_ref().map(|it| it.report.clone()),
-            failover: plan.failover.as_ref().map(|it| it.report.clone()),
+            test: plan.test.as_ref().map(run_view),
+            failover: plan.failover.as_ref().map(run_view),
             created_at: plan.created_at,
             revision: plan.revision,
         }
     }
+}
+
+fn run_view(run: &RunRecord) -> RecoveryRun {
+    let mut view = run.report.clone();
+    view.cancelled =
+        run.is_interrupted && view.error.as_deref().is_some_and(advice::is_cancellation);
+    for vm in &mut view.vms {
+        vm.remedy = vm.message.as_deref().and_then(advice::remedy);
+    }
+    view
 }
 
 pub(crate) fn create(
@@ -115,6 +143,7 @@ fn insert(step: &mut Step<'_>, id: RecoveryPlanId, site: SiteId, spec: RecoveryP
         spec,
         test: None,
         failover: None,
+        passed_at: None,
         created_at: step.at,
         revision: step.revision,
     });

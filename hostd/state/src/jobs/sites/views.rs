@@ -5,10 +5,11 @@ use api::ids::ProjectId;
 use api::sites::{RecoveryPoint, Replica, ReplicaRole, Site};
 use api::units::Millis;
 
-use super::mapping;
+use super::{findings, mapping};
 use crate::records::backups::{BackupRecord, TargetRecord};
 use crate::records::sites::{PointStatus, ReplicaRecord, SiteRecord, SiteStorage};
 use crate::records::{Fault, State};
+use crate::rules::query::advice;
 
 impl State {
     /// A site as the API shows it, without its credentials.
@@ -34,6 +35,7 @@ impl State {
             rules: site.rules.clone(),
             contact_at: site.contact_at,
             condition: site.condition.clone().or_else(of_repository),
+            remedy: (site.condition.as_ref()).and_then(|it| advice::remedy(&it.next)),
             created_at: site.created_at,
             revision: site.revision,
         }
@@ -76,6 +78,7 @@ impl State {
             start_held: sending.held_since.is_some(),
             saved_backup: replica.saved_backup.filter(|id| self.backup(*id).is_some()),
             task: replica.job,
+            uses: findings::uses(self, replica),
             home: replica.is_home(),
             handed_back: sending.is_handed_back && (sends || sending.is_clean),
             condition: (replica.condition.clone())

@@ -334,6 +334,9 @@ pub struct PlanRecord {
     pub created_at: Millis,
     /// The revision of the last change to the settings.
     pub revision: u64,
+    /// When a test before the current one last succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub passed_at: Option<Millis>,
 }
 
 impl Record for PlanRecord {

@@ -1,5 +1,6 @@
 //! The API's views of the records: what lists and detail pages show.
 
+pub mod advice;
 pub(crate) mod reachability;
 
 use api::condition::Condition;
@@ -62,6 +63,7 @@ impl State {
             generation: vm.generation,
             last_exit: vm.last_exit.clone(),
             condition: (self.unreachable_condition(vm)).or_else(|| self.vm_condition(vm)),
+            remedy: None,
             can: Vec::new(),
             migration_task: vm.migrations.active.map(|active| active.task),
             created_at: vm.created_at,
@@ -103,6 +105,7 @@ impl State {
         });
         Vm {
             usb_tablet: vm.has_usb_tablet().then_some(true).or(vm.usb_tablet),
+            remedy: (view.condition.as_ref()).and_then(|it| advice::remedy(&it.next)),
             ..view
         }
     }

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::{Kind, causes, links};
 use crate::records::{Feature, HostRecord, Meta, State, VmRecord};
+use crate::rules::query::advice;
 use crate::transitions::Step;
 
 const HOST_JOINED: Kind<'_> = Kind("host_joined", "info", "Host joined");
@@ -253,7 +254,10 @@ fn task_event(step: &Step<'_>, task: &Task) -> Option<TimelineEntry> {
     let entry = match (&task.phase, &task.migration) {
         (TaskPhase::Failed { error }, _) => {
             let own = (task.title.clone()).filter(|_| task.kind == TaskKind::BackupCreate);
-            let title = format!("{} failed", own.unwrap_or_else(|| task.kind.title()));
+            let is_cancelled =
+                step.state.has(Feature::Cancellations) && advice::is_cancellation(&error.message);
+            let result = if is_cancelled { "cancelled" } else { "failed" };
+            let title = format!("{} {result}", own.unwrap_or_else(|| task.kind.title()));
             let kind = Kind("task_failed", "warning", &title);
             step.event(kind, subject, &error.message)
         }

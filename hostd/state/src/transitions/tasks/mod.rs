@@ -95,6 +95,8 @@ impl Step<'_> {
             phase: TaskPhase::Running,
             cancelling: false,
             may_cancel: false,
+            cancelled: false,
+            paused: false,
             progress: Percent(0),
             migration: None,
             created_at: self.at,
@@ -254,7 +256,7 @@ fn class_of(reason: &str) -> Option<ErrorCode> {
     })
 }
 
-/// The error of a cancelled task. `hint` says what remains. Clients recognize the message.
+/// The error of a cancelled task. `hint` says what remains. Views recognize the message.
 pub(crate) fn cancelled(hint: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::WrongPhase, "the task was cancelled", hint)
 }

@@ -23,7 +23,7 @@ use api::{ApiError, ErrorCode};
 pub(crate) use self::request::begin;
 use super::{ownership, plans};
 use crate::records::sites::{PlanRecord, RunRecord};
-use crate::records::{Outcome, Refused, State};
+use crate::records::{Feature, Outcome, Refused, State};
 use crate::rules::sites::has_result;
 use crate::transitions::Step;
 use crate::transitions::tasks::cancelled;
@@ -32,6 +32,11 @@ use crate::transitions::tasks::jobs::Status;
 const SEE_REPORT: &str = "`lqx recovery show` reports the result of each VM";
 
 impl PlanRecord {
+    pub(super) fn test_passed_at(&self) -> Option<Millis> {
+        let passed = self.test.as_ref().filter(|it| it.report.error.is_none());
+        passed.and_then(|it| it.report.ended_at).or(self.passed_at)
+    }
+
     /// Why the last test failed. A cancellation alone is not a failure.
     pub fn test_failure(&self) -> Option<&str> {
         let test = self.test.as_ref().filter(|it| !it.is_interrupted)?;
@@ -197,6 +202,9 @@ fn store(step: &mut Step<'_>, id: RecoveryPlanId, run: RunRecord) {
         .recovery_plan(id)
         .filter(|plan| plan.runs().all(|it| *it != run));
     if let Some(mut plan) = changed.cloned() {
+        if step.state.has(Feature::Cancellations) {
+            plan.passed_at = plan.test_passed_at();
+        }
         match run.is_test() {
             true => plan.test = Some(run),
             false => plan.failover = Some(run),

@@ -88,6 +88,7 @@ pub(crate) fn begin(
             ended_at: None,
             error: None,
             needs_cleanup: false,
+            cancelled: false,
             vms,
         },
         restores: BTreeMap::new(),
@@ -248,6 +249,7 @@ fn entries(
             running_at: None,
             agent_at: None,
             message: None,
+            remedy: None,
         };
         match first_point(state, plan, kind, request.at, replica) {
             Ok(None) => {}
