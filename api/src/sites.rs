@@ -20,8 +20,10 @@ pub const SITE_VMS_MAX: usize = 500;
 pub const SITE_ADDRESSES_MAX: usize = 16;
 /// Maximum number of protection rules of a site.
 pub const RULES_MAX: usize = 64;
-/// The shortest recovery point objective in minutes, and the default.
-pub const RPO_MINUTES_MIN: u32 = 15;
+/// The shortest recovery point objective in minutes.
+pub const RPO_MINUTES_MIN: u32 = 5;
+/// The default recovery point objective in minutes, and the shortest that 0.4.0 accepts.
+pub const RPO_MINUTES_DEFAULT: u32 = 15;
 /// The longest recovery point objective in minutes.
 pub const RPO_MINUTES_MAX: u32 = 7 * 24 * 60;
 /// The default number of retained recovery points.

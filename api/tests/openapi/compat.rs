@@ -105,10 +105,13 @@ fn without_tags(document: &Value, alternatives: &Value) -> Value {
     alternatives
 }
 
-/// The path and the value of a fact that states an upper bound.
-fn upper_bound(fact: &str) -> Option<(&str, u64)> {
+/// The path and the value of a fact that states an upper bound, or a negated lower bound.
+fn upper_bound(fact: &str) -> Option<(&str, i128)> {
     let (path, value) = fact.rsplit_once('=')?;
-    let bound = value.parse().ok()?;
+    let bound: i128 = value.parse().ok()?;
+    if path.ends_with("/exclusiveMinimum") {
+        return Some((path, -bound));
+    }
     (path.ends_with("/maximum") || path.ends_with("/maxItems")).then_some((path, bound))
 }
 
@@ -185,13 +188,15 @@ fn breaking_changes_are_detected() {
 }
 
 #[test]
-fn an_upper_bound_can_be_raised_but_not_lowered() {
+fn a_range_can_widen_but_not_narrow() {
     for (keyword, value, breaks) in [
         ("maximum", 100, 0),
         ("maximum", 9, 1),
         ("maxItems", 100, 0),
         ("maxItems", 9, 1),
         ("minimum", 100, 1),
+        ("exclusiveMinimum", 100, 1),
+        ("exclusiveMinimum", 9, 0),
     ] {
         let [old, new] = [16, value].map(|bound| json!({"paths": {"field": {keyword: bound}}}));
         let changes = breaking_changes(&old, &new);

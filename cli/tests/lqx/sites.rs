@@ -49,7 +49,7 @@ fn three_commands_lead_from_two_clusters_to_a_tested_plan() {
         .find(|it| it.starts_with("lqxsite1-"));
     let command = format!("site pair dr --code {} --tag prod", code.unwrap());
     // A mistake does not use up the code.
-    for mistake in ["--rpo 5m", "--keep 0"] {
+    for mistake in ["--rpo 4m", "--keep 0"] {
         main.spawn(&format!("{command} {mistake}")).exits(2);
     }
     main.ok(&command);

@@ -62,7 +62,7 @@ export function SiteProtectForm({ site }: { site: Site }) {
             <FieldRow>
               <NumberField
                 label="Recovery point objective (minutes)"
-                min={15}
+                min={5}
                 max={10080}
                 {...rule.bind("rpo_minutes")}
               />

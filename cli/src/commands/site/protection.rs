@@ -3,8 +3,8 @@
 use api::client::Client;
 use api::names::{Name, Ref};
 use api::sites::{
-    KEEP_POINTS_DEFAULT, KEEP_POINTS_MAX, ProtectionRule, RPO_MINUTES_MAX, RPO_MINUTES_MIN,
-    ReplicaSelection, Site, SiteUpdate,
+    KEEP_POINTS_DEFAULT, KEEP_POINTS_MAX, ProtectionRule, RPO_MINUTES_DEFAULT, RPO_MINUTES_MAX,
+    RPO_MINUTES_MIN, ReplicaSelection, Site, SiteUpdate,
 };
 use api::vms::Vm;
 use clap::Args;
@@ -35,7 +35,7 @@ pub(crate) struct Selectors {
 pub(crate) struct Protection {
     #[command(flatten)]
     selectors: Selectors,
-    /// Recovery point objective, such as 30m or 4h [default: 15m, the minimum]
+    /// Recovery point objective, such as 30m or 4h; at least 5m [default: 15m]
     #[arg(long, value_name = "INTERVAL", value_parser = rpo_minutes)]
     rpo: Option<u32>,
     /// Number of recovery points to keep of each VM [default: 24]
@@ -220,7 +220,7 @@ fn without(mut rules: Vec<ProtectionRule>, removed: &ProtectionRule) -> Vec<Prot
 
 fn settings(rule: &ProtectionRule) -> (u32, u32, bool) {
     (
-        rule.rpo_minutes.unwrap_or(RPO_MINUTES_MIN),
+        rule.rpo_minutes.unwrap_or(RPO_MINUTES_DEFAULT),
         rule.keep_points.unwrap_or(KEEP_POINTS_DEFAULT),
         rule.quiesce,
     )

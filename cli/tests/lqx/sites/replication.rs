@@ -85,7 +85,7 @@ fn a_project_is_replicated_at_a_limited_rate_to_a_backup_target_and_a_shared_poo
     pair(main, dr, "--target vault");
     dr.ok("recovery set main --map-pool '*=nas' --map-project shop=rescue");
 
-    main.prints(2, "site protect dr --in-project shop --rpo 14", "15");
+    main.prints(2, "site protect dr --in-project shop --rpo 4", "5 to");
     let began = Instant::now();
     main.ok("site protect dr --in-project shop --rpo 30 --keep 3 --bandwidth 2M");
     assert!(began.elapsed() >= Duration::from_secs(16 / 2));

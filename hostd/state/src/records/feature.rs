@@ -165,6 +165,8 @@ features! {
     BackupInventory = 6,
     /// Disks have an identity, and a VM adopts the whole definition from a backup or point.
     Adoption = 6,
+    /// Recovery points can be 5 minutes apart, and a site's repository is pruned when it grows.
+    FrequentPoints = 6,
     /// Snapshots record the hardware, keep detached volumes, and can be deleted in any order.
     WholeSnapshots = 6,
     /// Clones heed their source as a group member, and restores ignore deleted volumes.

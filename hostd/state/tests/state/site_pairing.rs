@@ -136,9 +136,23 @@ fn a_rule_names_existing_vms_that_have_no_other_site() {
         (json!({"vms": [WEB]}), "already replicated with site `dr`"),
         (json!({"vms": [DB]}), "there is no VM"),
         (json!({"projects": ["shop"]}), "there is no project"),
-        (json!({"tags": ["a"], "rpo_minutes": 14}), "must be 15 to"),
+        (json!({"tags": ["a"], "rpo_minutes": 4}), "must be 5 to"),
     ] {
         assert_refused(world, protect(other, rule), reason);
+    }
+}
+
+#[test]
+fn an_objective_of_5_minutes_needs_level_6_and_is_not_the_default() {
+    let world = &mut World::with_web();
+    world.ok(Command::LevelRaise { level: 5 });
+    let site = paired(world, "dr");
+    let frequent = || protect(site, json!({"vms": [WEB], "rpo_minutes": 5}));
+    assert_refused(world, frequent(), "must be 15 to");
+    world.ok(raise());
+    for (command, minutes) in [(frequent(), 5), (protect(site, json!({"vms": [WEB]})), 15)] {
+        world.ok(command);
+        assert_eq!(world.state.replica(WEB).unwrap().rpo_minutes, minutes);
     }
 }
 

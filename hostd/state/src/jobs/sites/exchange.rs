@@ -3,14 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{SiteId, VmId};
-use api::sites::{KEEP_POINTS_MAX, RPO_MINUTES_MAX, RPO_MINUTES_MIN, ReplicaRole, SITE_VMS_MAX};
+use api::sites::{
+    KEEP_POINTS_MAX, RPO_MINUTES_DEFAULT, RPO_MINUTES_MAX, RPO_MINUTES_MIN, ReplicaRole,
+    SITE_VMS_MAX,
+};
 
 use super::{change_replica, findings, fresh_id, mapping, ownership, sending, unconfirmed};
 use crate::records::backups::Work;
 use crate::records::sites::{
     PointStatus, ReplicaRecord, ReplicaStatus, SiteRecord, SiteStatus, replicas_of,
 };
-use crate::records::{Fault, Gather, Order, Outcome, Refused, State};
+use crate::records::{Fault, Feature, Gather, Order, Outcome, Refused, State};
 use crate::transitions::Step;
 
 const TEXT_BYTES_MAX: usize = 512;
@@ -164,11 +167,12 @@ pub(super) fn status(
     step.state.sites.paired.put(site);
 
     add_standbys(step, id, status);
+    let rpo_min = shortest_rpo(step.state);
     let peers: BTreeMap<_, _> = status.vms.iter().map(|it| (it.key, it)).gather();
     let own = replicas_of(step.state, id).map(|it| (it.vm, it.key));
     for (vm, key) in own.collect::<Vec<_>>() {
         change_replica(step, vm, |it| {
-            set_peer(it, peers.get(&key).copied(), is_reconnected);
+            set_peer(it, peers.get(&key).copied(), is_reconnected, rpo_min);
         });
         // The hold must not end before the VM is fenced.
         ownership::fence(step, vm);
@@ -195,7 +199,12 @@ fn add_standbys(step: &mut Step<'_>, site: SiteId, status: &SiteStatus) {
     }
 }
 
-fn set_peer(replica: &mut ReplicaRecord, peer: Option<&ReplicaStatus>, is_reconnected: bool) {
+fn set_peer(
+    replica: &mut ReplicaRecord,
+    peer: Option<&ReplicaStatus>,
+    is_reconnected: bool,
+    rpo_min: u32,
+) {
     let old_request = replica.peer.as_ref().and_then(|it| it.request);
     replica.peer = peer.cloned();
     let Some(peer) = peer else {
@@ -210,8 +219,16 @@ fn set_peer(replica: &mut ReplicaRecord, peer: Option<&ReplicaStatus>, is_reconn
         replica.epoch = replica.epoch.max(peer.epoch);
     }
     if roles == (ReplicaRole::Standby, ReplicaRole::Source) {
-        replica.rpo_minutes = peer.rpo_minutes.clamp(RPO_MINUTES_MIN, RPO_MINUTES_MAX);
+        replica.rpo_minutes = peer.rpo_minutes.clamp(rpo_min, RPO_MINUTES_MAX);
         replica.keep_points = peer.keep_points.clamp(1, KEEP_POINTS_MAX);
+    }
+}
+
+/// The shortest recovery point objective that all hosts support, in minutes.
+pub(super) fn shortest_rpo(state: &State) -> u32 {
+    match state.has(Feature::FrequentPoints) {
+        true => RPO_MINUTES_MIN,
+        false => RPO_MINUTES_DEFAULT,
     }
 }
 

@@ -11,7 +11,7 @@ use api::ids::{BackupTargetId, SiteId, VmId};
 use api::names::{Name, Ref};
 use api::sites::{
     KEEP_POINTS_MAX, LOCK_HOURS_DEFAULT, LOCK_HOURS_MAX, ProtectionRule, RPO_MINUTES_MAX,
-    RPO_MINUTES_MIN, ReplicaRole, SITE_ADDRESSES_MAX, SITE_VMS_MAX, SITES_MAX, SiteUpdate,
+    ReplicaRole, SITE_ADDRESSES_MAX, SITE_VMS_MAX, SITES_MAX, SiteUpdate,
 };
 use api::users::Secret;
 
@@ -275,7 +275,7 @@ fn checked_rules(
     };
     let (mut named, mut checked) = (BTreeSet::new(), rules.to_vec());
     for rule in &mut checked {
-        let rpo_range = RPO_MINUTES_MIN..=RPO_MINUTES_MAX;
+        let rpo_range = exchange::shortest_rpo(state)..=RPO_MINUTES_MAX;
         check_range("rpo_minutes", rule.rpo_minutes, rpo_range)?;
         check_range("keep_points", rule.keep_points, 1..=KEEP_POINTS_MAX)?;
         for reference in std::mem::take(&mut rule.vms) {

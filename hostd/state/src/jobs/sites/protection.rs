@@ -2,7 +2,7 @@
 
 use api::ids::{SiteId, VmId};
 use api::names::{Name, Ref};
-use api::sites::{KEEP_POINTS_DEFAULT, RPO_MINUTES_MIN, ReplicaRole, ReplicaSelection};
+use api::sites::{KEEP_POINTS_DEFAULT, RPO_MINUTES_DEFAULT, ReplicaRole, ReplicaSelection};
 
 use super::exchange::paired;
 use super::{change_replica, fresh_id, sending, update_vm};
@@ -32,7 +32,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     });
     for (vm, rpo_minutes, keep_points, quiesce) in settings.collect::<Vec<_>>() {
         change_replica(step, vm, |it| {
-            it.rpo_minutes = rpo_minutes.unwrap_or(RPO_MINUTES_MIN);
+            it.rpo_minutes = rpo_minutes.unwrap_or(RPO_MINUTES_DEFAULT);
             it.keep_points = keep_points.unwrap_or(KEEP_POINTS_DEFAULT);
             it.sending.quiesce = quiesce;
             it.sending.is_reprotected = false;

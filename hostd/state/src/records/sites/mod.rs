@@ -12,7 +12,7 @@ use api::ids::{
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::recovery_plans::{RecoveryPlanSpec, RecoveryRun, RecoveryStart};
-use api::sites::{KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_MIN, ReplicaRole};
+use api::sites::{KEEP_POINTS_DEFAULT, ProtectionRule, RPO_MINUTES_DEFAULT, ReplicaRole};
 use api::units::{Mib, Millis};
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
@@ -170,7 +170,7 @@ impl ReplicaRecord {
             role_since: now,
             role_since_steady: None,
             epoch: 0,
-            rpo_minutes: RPO_MINUTES_MIN,
+            rpo_minutes: RPO_MINUTES_DEFAULT,
             keep_points: KEEP_POINTS_DEFAULT,
             peer: None,
             job: None,
