@@ -16,9 +16,9 @@ use crate::id::Id;
 use crate::index::{BLOBS_MAX, BlobKind};
 use crate::lock::{Lock, Role};
 use crate::pack::{Encoder, Packer, REMOTE_DISK_BYTES_MAX};
-use crate::repository::to_json;
-use crate::snapshot::{Extension, Node, SnapshotFile, Tree};
+use crate::snapshot::{Extension, SnapshotFile};
 use crate::store::Kind;
+use crate::tree::{Chunks, Node, Tree};
 use crate::workers::{for_each_with, locked, unlocked};
 use crate::{
     BACKUP_BYTES_MAX, BackupStats, CHUNK_BYTES, Error, FILE_BYTES_MAX, FileInfo, Progress,
@@ -230,7 +230,7 @@ impl Disk<'_> {
 
 /// The chunks of a disk. Those in `to_read` have no ID yet.
 struct Plan {
-    content: Vec<Id>,
+    content: Chunks,
     to_read: Vec<usize>,
 }
 
@@ -264,46 +264,60 @@ impl Writer<'_> {
             });
         }
         self.parent = None;
-        let mut json = to_json(&Tree { nodes });
-        json.push(b'\n');
-        self.store(&mut Encoder::default(), BlobKind::Tree, &json)
+        let encoded = Tree { nodes }.encode();
+        let (id, compressed, length) = encoded.map_err(|it| Error::Invalid(it.to_string()))?;
+        if !self.sound.contains(BlobKind::Tree, &id)? {
+            let sealed = self.repository.cipher.seal(&compressed);
+            self.packer.add(BlobKind::Tree, id, &sealed, length)?;
+        }
+        Ok(id)
     }
 
     fn plan_disk(&mut self, disk: &Disk<'_>) -> Result<Plan> {
         let parent = self.parent_file(disk)?;
         if let Some(parent) = &parent {
-            self.sound.check_packs(&parent.content, self.progress)?;
+            self.sound
+                .check_packs(parent.content.ids(), self.progress)?;
         }
         let zero = Extents::new(&disk.zero);
         let changed = Extents::new(disk.changes.as_ref().map_or(&[], |it| &it.extents));
-        let mut content = vec![Id::default(); disk.size.div_ceil(CHUNK_BYTES) as usize];
-        let (mut to_read, mut zero_id) = (Vec::new(), None);
-        for (number, id) in content.iter_mut().enumerate() {
+        let (mut content, mut to_read, mut zero_id) = (Chunks::default(), Vec::new(), None);
+        while (content.len() as u64) < disk.size.div_ceil(CHUNK_BYTES) {
+            let number = content.len();
             let range = chunk_range(number, disk.size);
             let length = range.end - range.start;
-            if zero.contains(&range) {
-                *id = match zero_id {
+            // This chunk, and the whole chunks that follow it up to `end`.
+            let count_to = |end: u64| ((end.min(disk.size) - range.start) / CHUNK_BYTES).max(1);
+            let next_change = changed
+                .first_after(range.start)
+                .map_or(u64::MAX, |it| it.start);
+            let (id, count) = if let Some(extent) = zero.containing(&range) {
+                let id = match zero_id {
                     Some(known) if length == CHUNK_BYTES => known,
                     _ => {
                         let zeros = &vec![0; length as usize];
                         self.store(&mut Encoder::default(), BlobKind::Data, zeros)?
                     }
                 };
-                zero_id = Some(*id);
+                zero_id = Some(id);
+                (id, count_to(extent.end))
             } else if let Some(parent) = &parent
-                && !changed.overlaps(&range)
+                && range.end <= next_change
                 && chunk_range(number, parent.size) == range
-                && let Some(known) = parent.content.get(number)
-                && self.sound.contains(BlobKind::Data, known)?
+                && let Some((known, next)) = parent.content.run_at(number)
+                && self.sound.contains(BlobKind::Data, &known)?
             {
-                *id = *known;
-                self.stats.reused_bytes += length;
+                let count = count_to(next_change.min(parent.size).min(next as u64 * CHUNK_BYTES));
+                self.stats.reused_bytes += count * length;
+                (known, count)
             } else {
+                content.push(Id::default(), 1);
                 to_read.push(number);
                 self.stats.read_bytes += length;
                 continue;
-            }
-            self.progress.advance(length);
+            };
+            content.push(id, count as usize);
+            self.progress.advance(count * length);
         }
         let mut start = 0;
         let needed = to_read.iter().map(|&it| chunk_range(it, disk.size));
@@ -317,7 +331,7 @@ impl Writer<'_> {
         Ok(Plan { content, to_read })
     }
 
-    fn write_disk(&self, disk: &Disk<'_>, Plan { content, to_read }: Plan) -> Result<Vec<Id>> {
+    fn write_disk(&self, disk: &Disk<'_>, Plan { content, to_read }: Plan) -> Result<Chunks> {
         let content = Mutex::new(content);
         for_each_with(
             &to_read,
@@ -329,7 +343,7 @@ impl Writer<'_> {
                 read.and_then(|()| disk.source.release(range))
                     .map_err(|error| disk.failure(error))?;
                 let id = self.store(encoder, BlobKind::Data, buffer)?;
-                locked(&content)[number] = id;
+                locked(&content).set(number, id);
                 self.progress.advance(buffer.len() as u64);
                 Ok(())
             },
@@ -415,13 +429,8 @@ impl Extents {
         self.0.get(self.0.partition_point(|it| it.end <= offset))
     }
 
-    fn overlaps(&self, range: &Range<u64>) -> bool {
-        self.first_after(range.start)
-            .is_some_and(|it| it.start < range.end)
-    }
-
-    fn contains(&self, range: &Range<u64>) -> bool {
+    fn containing(&self, range: &Range<u64>) -> Option<&Range<u64>> {
         let first = self.first_after(range.start);
-        first.is_some_and(|it| it.start <= range.start && range.end <= it.end)
+        first.filter(|it| it.start <= range.start && range.end <= it.end)
     }
 }

@@ -26,8 +26,8 @@ use crate::id::Id;
 use crate::index::{BLOBS_MAX, Blob, BlobKind, Entry, Index};
 use crate::lock::Role;
 use crate::repository::to_json;
-use crate::snapshot::Tree;
 use crate::store::{Kind, Part};
+use crate::tree::Tree;
 use crate::workers::{for_each_on, locked};
 use crate::{Progress, Repository, Result};
 

@@ -58,7 +58,7 @@ impl Repository {
                 return Ok(index.has_sound(BlobKind::Tree, &tree));
             }
             let nodes = self.tree(&index, &tree)?.nodes;
-            let mut chunks = nodes.iter().flat_map(|it| &it.content);
+            let mut chunks = nodes.iter().flat_map(|it| it.content.ids());
             Ok(chunks.all(|it| index.has_sound(BlobKind::Data, it)))
         };
         let found = Mutex::new(BTreeSet::new());

@@ -29,6 +29,7 @@ mod lock;
 mod pack;
 mod snapshot;
 mod store;
+mod tree;
 
 pub mod nbd;
 

@@ -1,5 +1,6 @@
 //! Pack files: encrypted blobs, then an encrypted header that lists them, then the header's length.
 
+use std::io::Read;
 use std::mem;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
@@ -14,6 +15,7 @@ use crate::id::Id;
 use crate::index::{Blob, BlobKind, Entry, Index, IndexFile, IndexPack};
 use crate::lock::{Lock, Role};
 use crate::store::{Kind, Part};
+use crate::tree::condense;
 use crate::workers::locked;
 use crate::{BACKUP_BYTES_MAX, CHUNK_BYTES, Error, Progress, Repository, Result};
 
@@ -81,7 +83,13 @@ impl<'a> Packer<'a> {
     }
 
     /// `uncompressed_length` is zero if the encrypted data is not compressed.
-    fn add(&self, kind: BlobKind, id: Id, sealed: &[u8], uncompressed_length: u32) -> Result<()> {
+    pub(crate) fn add(
+        &self,
+        kind: BlobKind,
+        id: Id,
+        sealed: &[u8],
+        uncompressed_length: u32,
+    ) -> Result<()> {
         let mut open = locked(&self.open[kind as usize]);
         if open.data.is_empty() && kind == BlobKind::Data {
             open.data.reserve(PACK_BYTES + 2 * CHUNK_BYTES as usize);
@@ -162,11 +170,12 @@ impl<'a> Packer<'a> {
 }
 
 impl Repository {
-    /// Returns the verified contents of the first intact copy of a blob.
+    /// Returns the first intact copy of a blob, as [`Self::decode`] does.
     pub(crate) fn read_blob(&self, index: &Index, kind: BlobKind, id: &Id) -> Result<Vec<u8>> {
         let mut reason = format!("chunk {id} is missing from the index");
         for entry in &index.entries[index.find(kind, id)] {
-            match tolerate_damage(self.read_copy(index, entry))? {
+            let read = self.read_with(index, entry, &|sealed| self.decode(&entry.blob, sealed));
+            match tolerate_damage(read)? {
                 Ok(plain) => return Ok(plain),
                 Err(damage) => reason = damage,
             }
@@ -174,8 +183,19 @@ impl Repository {
         Err(Error::Damaged(reason))
     }
 
-    /// Reads one copy. A damaged pack is marked, so that later backups store its chunks again.
-    pub(crate) fn read_copy(&self, index: &Index, Entry { blob, pack }: &Entry) -> Result<Vec<u8>> {
+    /// Verifies one copy, and returns it as it is stored.
+    pub(crate) fn read_copy(&self, index: &Index, entry: &Entry) -> Result<Vec<u8>> {
+        let verify = |sealed: Vec<u8>| self.decode(&entry.blob, sealed.clone()).map(|_| sealed);
+        self.read_with(index, entry, &verify)
+    }
+
+    /// A damaged pack is marked, so that later backups store its chunks again.
+    fn read_with(
+        &self,
+        index: &Index,
+        Entry { blob, pack }: &Entry,
+        decode: &dyn Fn(Vec<u8>) -> Option<Vec<u8>>,
+    ) -> Result<Vec<u8>> {
         let pack = &index.packs[*pack as usize].id;
         let bytes_max = match blob.kind {
             // restic's chunks have at most 8 MiB.
@@ -192,7 +212,7 @@ impl Repository {
         };
         let problem = match self.store.read(Kind::Pack, pack, part)? {
             None => "is missing",
-            Some(sealed) => match self.decode(blob, sealed) {
+            Some(sealed) => match decode(sealed) {
                 Some(plain) => return Ok(plain),
                 None => "fails its integrity check",
             },
@@ -220,10 +240,16 @@ impl Repository {
         progress.check()
     }
 
+    /// The verified contents of a blob. A compressed tree is [condensed](condense).
     pub(crate) fn decode(&self, blob: &Blob, sealed: Vec<u8>) -> Option<Vec<u8>> {
         let _cpu = self.cpus.take();
         let mut plain = self.cipher.open(sealed)?;
         if blob.uncompressed_length != 0 {
+            if blob.kind == BlobKind::Tree {
+                let text = zstd::Decoder::with_buffer(&plain[..]).ok()?;
+                let (id, text) = condense(text.take(blob.uncompressed_length.into())).ok()?;
+                return (id == blob.id).then_some(text);
+            }
             plain = zstd::bulk::decompress(&plain, blob.uncompressed_length as usize).ok()?;
         }
         (hash(&plain) == blob.id).then_some(plain)

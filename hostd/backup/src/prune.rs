@@ -12,10 +12,10 @@ use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{BlobKind, Entry, Index, IndexFile};
 use crate::lock::Lock;
-use crate::pack::{Encoder, INDEX_FILE_BLOBS, Packer};
+use crate::pack::{INDEX_FILE_BLOBS, Packer};
 use crate::snapshot::system_time;
 use crate::store::Kind;
-use crate::workers::{for_each, for_each_on, for_each_with, locked, prefetch, unlocked};
+use crate::workers::{for_each, for_each_on, locked, prefetch, unlocked};
 use crate::{Error, Progress, Repository, Result, SnapshotId};
 
 /// A pack is rewritten if more than this share of it is unused.
@@ -227,10 +227,11 @@ impl<'a> Prune<'a> {
             Packer::new(self.repository, self.lock, self.progress),
             Mutex::new(packs),
         );
-        for_each_with(&kept, |encoder: &mut Encoder, entry| {
+        for_each(&kept, |entry| {
+            let blob = &entry.blob;
             self.repository.admit(&entry.blob, self.progress)?;
             match tolerate_damage(self.repository.read_copy(self.index, entry))? {
-                Ok(plain) => encoder.add(&packer, entry.blob.kind, entry.blob.id, &plain)?,
+                Ok(sealed) => packer.add(blob.kind, blob.id, &sealed, blob.uncompressed_length)?,
                 // The pack stays, in case its owner can still recover it.
                 Err(_) => _ = locked(&emptied).remove(&self.index.pack(entry).id),
             }

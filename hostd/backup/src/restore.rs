@@ -12,7 +12,7 @@ use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{Blob, BlobKind, Index};
 use crate::lock::Lock;
-use crate::snapshot::Node;
+use crate::tree::Node;
 use crate::workers::{for_each_on, locked, prefetch, unlocked};
 use crate::{
     CHUNK_BYTES, Error, FILE_BYTES_MAX, FileInfo, Progress, Repository, Result, SnapshotId,
@@ -217,7 +217,7 @@ impl SnapshotReader {
         progress.add_total(file.size);
         let wrong_size = || Error::Damaged(format!("the chunks of {name:?} do not match its size"));
         let (repository, index, zero) = (&self.repository, &self.index, zero_chunk());
-        let wanted = Vec::from_iter(file.content.iter().filter(|id| **id != zero));
+        let wanted = Vec::from_iter(file.content.ids().iter().filter(|id| **id != zero));
         let blobs = wanted
             .iter()
             .filter_map(|id| index.blob(BlobKind::Data, id));
@@ -230,9 +230,10 @@ impl SnapshotReader {
         // One request for each chunk is as fast for a fragmented backup as for a new one.
         prefetch(repository.requests_for(blobs), &wanted, fetch, |next| {
             let mut offset = 0;
-            for id in &file.content {
-                let data = if *id == zero { None } else { next() }.transpose()?;
-                let length = data.as_ref().map_or(CHUNK_BYTES, |data| data.len() as u64);
+            for (id, count) in file.content.runs() {
+                let data = if id == zero { None } else { next() }.transpose()?;
+                let zeros = count as u64 * CHUNK_BYTES;
+                let length = data.as_ref().map_or(zeros, |data| data.len() as u64);
                 if length > file.size - offset {
                     return Err(wrong_size());
                 }

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use jiff::Timestamp;
-use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::tolerate_damage;
@@ -16,6 +15,7 @@ use crate::id::Id;
 use crate::index::{BlobKind, Index};
 use crate::repository::to_json;
 use crate::store::Kind;
+use crate::tree::Tree;
 use crate::workers::{for_each_on, locked, unlocked};
 use crate::{Error, Repository, Result};
 
@@ -116,70 +116,11 @@ pub(crate) struct Extension {
     pub(crate) stats: BackupStats,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Tree {
-    /// Sorted by name.
-    #[serde(default, deserialize_with = "null_as_empty")]
-    pub(crate) nodes: Vec<Node>,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct Node {
-    pub(crate) name: String,
-    #[serde(rename = "type")]
-    pub(crate) kind: String,
-    #[serde(default)]
-    pub(crate) mode: u32,
-    #[serde(default)]
-    pub(crate) mtime: String,
-    #[serde(default)]
-    pub(crate) atime: String,
-    #[serde(default)]
-    pub(crate) size: u64,
-    #[serde(default, deserialize_with = "chunk_ids")]
-    pub(crate) content: Vec<Id>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) subtree: Option<Id>,
-}
-
 /// Go writes an empty list as `null`.
 pub(crate) fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> std::result::Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
-/// Like [`null_as_empty`], but decodes a run of equal IDs once. The list of a thin disk mostly
-/// repeats the chunk of zeros, and an instant restore waits for it.
-fn chunk_ids<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<Id>, D::Error> {
-    deserializer.deserialize_any(ChunkIds)
-}
-
-struct ChunkIds;
-
-impl<'de> Visitor<'de> for ChunkIds {
-    type Value = Vec<Id>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a list of chunk IDs")
-    }
-
-    fn visit_unit<E: de::Error>(self) -> std::result::Result<Vec<Id>, E> {
-        Ok(Vec::new())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> std::result::Result<Vec<Id>, A::Error> {
-        let (mut ids, mut last) = (Vec::new(), None::<(&'de str, Id)>);
-        while let Some(text) = list.next_element::<&'de str>()? {
-            let id = match last {
-                Some((known, id)) if known == text => id,
-                _ => Id::from_str(text).map_err(<A::Error as de::Error>::custom)?,
-            };
-            last = Some((text, id));
-            ids.push(id);
-        }
-        Ok(ids)
-    }
 }
 
 impl SnapshotFile {
@@ -255,9 +196,8 @@ impl Repository {
         };
         let mut pending = Vec::from_iter(mark(BlobKind::Tree, &root)?.then_some(root));
         while let Some(tree) = pending.pop() {
-            for mut node in self.tree(index, &tree)?.nodes {
-                node.content.dedup();
-                for id in &node.content {
+            for node in self.tree(index, &tree)?.nodes {
+                for id in node.content.ids() {
                     mark(BlobKind::Data, id)?;
                 }
                 if let Some(subtree) = node.subtree
@@ -273,25 +213,4 @@ impl Repository {
 
 pub(crate) fn system_time(time: Timestamp) -> SystemTime {
     SystemTime::try_from(time).expect("Linux's 64-bit seconds hold the years -9999 to 9999")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_chunk_list_keeps_its_runs_and_may_be_null() {
-        let parse = |content: &str| {
-            let json = format!(r#"{{"name":"disk","type":"file","content":{content}}}"#);
-            serde_json::from_str::<Node>(&json)
-                .ok()
-                .map(|it| it.content)
-        };
-        let (a, b) = (Id::random(), Id::random());
-        let ids = vec![a, a, b, a, b, b];
-        let list = serde_json::to_string(&ids).unwrap();
-        assert_eq!(parse(&list), Some(ids));
-        assert_eq!(parse("null"), Some(Vec::new()));
-        assert_eq!(parse(r#"[""]"#), None);
-    }
 }

@@ -12,6 +12,7 @@ use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{BlobKind, Index};
 use crate::store::Kind;
+use crate::tree::Chunks;
 use crate::workers::{for_each, locked};
 use crate::{CHUNK_BYTES, Error, Progress, Result, SnapshotId};
 
@@ -27,7 +28,7 @@ pub struct BlockReader {
     snapshot: SnapshotReader,
     name: String,
     size: u64,
-    chunks: Vec<Id>,
+    chunks: Chunks,
     /// Newest last.
     cache: Mutex<VecDeque<(Id, Chunk)>>,
     /// The index files that were written after the snapshot was opened, and when they were loaded.
@@ -63,7 +64,7 @@ impl SnapshotReader {
         let file = files.find(|it| it.name == name);
         let chunks = file.ok_or_else(|| Error::NoFile(name.into()))?.content;
         // A recovery keeps many disks open at once.
-        self.index.retain_chunks(&chunks);
+        self.index.retain_chunks(chunks.ids());
         Ok(BlockReader {
             chunks,
             snapshot: self,
@@ -91,11 +92,12 @@ impl BlockReader {
     /// not block.
     pub fn zeros_at(&self, offset: u64, length: u64) -> u64 {
         let end = offset.saturating_add(length).min(self.size);
-        let (zero, mut at) = (zero_chunk(), offset);
-        while at < end && self.chunks[(at / CHUNK_BYTES) as usize] == zero {
-            at = (at / CHUNK_BYTES + 1) * CHUNK_BYTES;
+        match self.chunks.run_at((offset / CHUNK_BYTES) as usize) {
+            Some((id, next)) if id == zero_chunk() => {
+                end.min(next as u64 * CHUNK_BYTES).saturating_sub(offset)
+            }
+            _ => 0,
         }
-        at.min(end).saturating_sub(offset)
     }
 
     /// Reads a range, fetching its chunks in parallel and checking each against its hash.
@@ -107,7 +109,7 @@ impl BlockReader {
             Error::Invalid(format!("the range at offset {offset} exceeds {name:?}"))
         })?;
         let numbers = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
-        let stored = numbers.filter(|number| self.chunks[*number as usize] != zero_chunk());
+        let stored = numbers.filter(|it| self.chunks.get(*it as usize) != Some(zero_chunk()));
         let slots = Vec::from_iter(stored.map(|number| (number, OnceLock::new())));
         for_each(&slots, |(number, slot)| {
             let chunk = self.chunk(*number, limited)?;
@@ -125,7 +127,8 @@ impl BlockReader {
     }
 
     fn chunk(&self, number: u64, limited: Option<&Progress>) -> Result<Chunk> {
-        let id = self.chunks[number as usize];
+        let id = self.chunks.get(number as usize);
+        let id = id.ok_or_else(|| irregular(&self.name))?;
         let cached = (locked(&self.cache).iter())
             .find(|it| it.0 == id)
             .map(|it| Arc::clone(&it.1));

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::SnapshotReader;
 use super::blocks::irregular;
 use crate::backup::chunk_range;
-use crate::id::Id;
+use crate::tree::Chunks;
 use crate::{CHUNK_BYTES, Error, Result, SnapshotId};
 
 impl SnapshotReader {
@@ -25,7 +25,7 @@ impl SnapshotReader {
 
     pub(super) fn compare(
         &self,
-        chunks: &[Id],
+        chunks: &Chunks,
         size: u64,
         base: SnapshotId,
         base_name: &str,
@@ -40,9 +40,9 @@ impl SnapshotReader {
             return Err(irregular(base_name));
         }
         let mut runs = Vec::<Range<u64>>::new();
-        for (number, id) in chunks.iter().enumerate() {
-            let range = chunk_range(number, size);
-            if base.content.get(number) == Some(id) && chunk_range(number, base.size) == range {
+        for number in 0..chunks.len() {
+            let (id, range) = (chunks.get(number), chunk_range(number, size));
+            if base.content.get(number) == id && chunk_range(number, base.size) == range {
                 continue;
             }
             match runs.last_mut() {

@@ -12,6 +12,7 @@ mod rustic;
 mod s3;
 mod s3_server;
 mod snapshots;
+mod trees;
 
 use std::fs;
 use std::path::PathBuf;
