@@ -14,6 +14,7 @@
 pub(crate) mod announce;
 mod changes;
 mod dhcp;
+mod health;
 mod ipv6;
 mod kernel;
 mod options;

@@ -10,7 +10,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use hostd_sys::tasks::spawn;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{
-    InfoBond, InfoBridge, InfoData, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, Prop,
+    InfoBond, InfoBondPort, InfoBridge, InfoData, InfoKind, InfoPortData, LacpState, LinkAttribute,
+    LinkFlags, LinkInfo, LinkMessage, Prop,
 };
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec};
 
@@ -54,6 +55,8 @@ pub struct Link {
     pub active_member: Option<u32>,
     /// Whether the link has ever received a frame. A tap receives what its guest sends.
     pub has_received: bool,
+    /// Whether the link is in an LACP bond, but not in a group with the switch.
+    pub lacks_lacp: bool,
 }
 
 impl Link {
@@ -330,6 +333,14 @@ fn read_info(link: &mut Link, info: LinkInfo) {
         LinkInfo::Kind(InfoKind::Wireguard) => link.wireguard = true,
         LinkInfo::Data(InfoData::Bridge(options)) => {
             link.snooping = options.contains(&InfoBridge::MulticastSnooping(true));
+        }
+        LinkInfo::PortData(InfoPortData::BondPort(options)) => {
+            // Without a partner, Linux still distributes on one port.
+            link.lacks_lacp = options.iter().any(|option| {
+                matches!(option, InfoBondPort::AdActorOperPortState(state)
+                    if !state.contains(LacpState::DISTRIBUTING)
+                        || state.intersects(LacpState::DEFAULTED | LacpState::EXPIRED))
+            });
         }
         LinkInfo::Data(InfoData::Bond(options)) => {
             link.active_member = options.iter().find_map(|option| match option {

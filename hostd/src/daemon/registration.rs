@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::hosts::{CpuWeakness, NumaNode};
+use api::hosts::{CpuWeakness, Inventory, NumaNode};
 use api::ids::HostId;
 use api::units::Millis;
 use hostd_state::cpu::HostCpu;
@@ -25,6 +25,9 @@ use crate::peers::Peers;
 const TELL_AGAIN_FIRST: Duration = Duration::from_millis(250);
 /// And at most this.
 const TELL_AGAIN_MAX: Duration = Duration::from_secs(10);
+
+/// Limits how often a flapping link writes to the log.
+const LINK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the cluster must know about this host.
 pub(super) struct Registration {
@@ -97,6 +100,7 @@ impl Registration {
         tokio::join!(
             late_cpu_report,
             self.tell_address(),
+            self.report_links(),
             self.tell_numa(),
             self.tell_weaknesses(),
             self.tell_pci()
@@ -145,6 +149,32 @@ impl Registration {
             if known.as_ref() != Some(&cpu) {
                 self.tell(&Command::HostCpu { host, cpu }).await;
             }
+        }
+    }
+
+    /// Keeps the link states in the cluster's inventory current. A development host's are simulated.
+    async fn report_links(&self) {
+        while crate::host::is_appliance() {
+            if let Some(host) = self.cluster.read(|state| state.host(self.host).cloned())
+                && let Command::HostRegister {
+                    version, inventory, ..
+                } = &self.register
+                && let inventory = with_live_links(inventory.clone(), &self.roots)
+                && inventory.nics != host.inventory.nics
+            {
+                let command = Command::HostRegister {
+                    host: host.id,
+                    name: host.name,
+                    version: version.clone(),
+                    inventory,
+                    fingerprint: host.fingerprint,
+                };
+                let meta = Meta::host(Millis::now());
+                if let Err(error) = self.cluster.propose(meta, command).await {
+                    tracing::debug!(%error, "could not report the link states; retrying");
+                }
+            }
+            tokio::time::sleep(LINK_INTERVAL).await;
         }
     }
 
@@ -221,4 +251,12 @@ impl Registration {
             }
         }
     }
+}
+
+fn with_live_links(mut inventory: Inventory, roots: &Roots) -> Inventory {
+    for nic in &mut inventory.nics {
+        let file = roots.sys.join("class/net").join(&nic.name).join("carrier");
+        nic.carrier = hostd_sys::text(file) == "1";
+    }
+    inventory
 }

@@ -67,7 +67,10 @@ impl Options {
 
     /// The latest time synchronization status.
     pub fn clock(&self) -> HostClock {
-        self.clock.borrow().clone()
+        HostClock {
+            time: Some(api::units::Millis::now()),
+            ..self.clock.borrow().clone()
+        }
     }
 }
 

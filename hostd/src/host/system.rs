@@ -22,13 +22,16 @@ use super::trust::Trust;
 use super::{Roots, inventory, programs, text, time};
 use crate::config::HostConfig;
 use crate::host::SystemApi;
-use crate::network::address::{self, Management, Phase};
+use crate::network::address::{self, Management};
 use crate::report::chain;
 
 /// How long a reply may take to get out before the machine goes down.
 const REPLY_TIME: Duration = Duration::from_millis(500);
 /// Lines given at once when all are asked for; the ring's capacity bounds it first.
 const LINES_MAX: usize = 100_000;
+
+/// The code of a condition that does not apply to a witness.
+pub(crate) const NO_VIRTUALIZATION: &str = "no_virtualization";
 
 /// Implements [`SystemApi`] on the real machine.
 #[derive(Debug, Clone)]
@@ -57,26 +60,10 @@ impl Machine {
     fn look(&self) -> System {
         let trust = Trust::of_machine(&self.roots);
         let state = self.management.as_ref().map(Management::state);
-        let mut conditions = Vec::new();
-        if let Some(cause) = self.management.as_ref().and_then(Management::problem) {
-            conditions.push(Condition {
-                code: "network_settings".to_owned(),
-                cause,
-                since: Millis::now(),
-                next: "check `lqx host network show`, the cables and the switch ports".to_owned(),
-            });
-        }
+        let network = self.management.as_ref().map(Management::conditions);
+        let mut conditions = network.unwrap_or_default();
         if super::is_appliance() {
-            conditions.extend(super::drivers::missing(&self.roots));
-        }
-        if let Some(Phase::Failed(cause)) = state.as_ref().map(|s| &s.phase) {
-            conditions.push(Condition {
-                code: "no_management_address".to_owned(),
-                cause: cause.clone(),
-                since: Millis::now(),
-                next: "the host keeps retrying; you can set a static address on the console"
-                    .to_owned(),
-            });
+            conditions.extend(hardware_conditions(&self.roots, Millis::now()));
         }
         System {
             version: self.version.clone(),
@@ -116,6 +103,32 @@ impl Machine {
         let change = |config: &mut HostConfig| config.network.clone_from(settings);
         HostConfig::change(folder, change).map_err(|e| failed(&e))
     }
+}
+
+fn hardware_conditions(roots: &Roots, now: Millis) -> Vec<Condition> {
+    let mut found = Vec::from_iter(super::drivers::missing(roots));
+    let mut add = |code: &str, cause: &str, next: &str| {
+        found.push(Condition {
+            code: code.to_owned(),
+            cause: cause.to_owned(),
+            since: now,
+            next: next.to_owned(),
+        });
+    };
+    if !inventory::kvm(roots) {
+        let next = "enable Intel VT-x or AMD-V (SVM) in the firmware settings";
+        add(NO_VIRTUALIZATION, "virtualization is unavailable", next);
+    }
+    if now < hostd_state::clock::EARLIEST {
+        let next = "set NTP servers with `lqx host options`, or the date in the firmware";
+        add("clock_wrong", "the clock is years behind", next);
+    }
+    let disks = super::probe::unresponsive(roots);
+    if !disks.is_empty() {
+        let cause = format!("no answer from disk {}", disks.join(", "));
+        add("disk_unresponsive", &cause, "replace or remove the disk");
+    }
+    found
 }
 
 impl SystemApi for Machine {
@@ -228,6 +241,23 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
+
+    #[test]
+    fn a_host_without_kvm_or_with_a_reset_clock_is_not_healthy() {
+        let folder = tempfile::tempdir().unwrap();
+        let roots = Roots::below(folder.path());
+        let codes = |now| {
+            Vec::from_iter(
+                hardware_conditions(&roots, now)
+                    .into_iter()
+                    .map(|it| it.code),
+            )
+        };
+        assert_eq!(codes(Millis(0)), [NO_VIRTUALIZATION, "clock_wrong"]);
+        std::fs::create_dir_all(&roots.dev).unwrap();
+        std::fs::write(roots.dev.join("kvm"), "").unwrap();
+        assert!(codes(hostd_state::clock::EARLIEST).is_empty());
+    }
 
     #[tokio::test]
     async fn network_settings_are_checked_and_kept() {

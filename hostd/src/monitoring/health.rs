@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use api::condition::Condition;
 use api::events::Noun;
 use api::health::{DiskHealth, DiskStatus, HostHealth, KernelMessage, PartitionSpace};
 use api::ids::HostId;
@@ -28,7 +29,8 @@ use super::alerts::{about, alert};
 use super::{Monitor, PEER_TIMEOUT, SAMPLE_INTERVAL, lock, memory_tier};
 use crate::balancing::fetch;
 use crate::host::smart::{self, Reading};
-use crate::host::{Roots, crashes, kernel_log};
+use crate::host::system::NO_VIRTUALIZATION;
+use crate::host::{Roots, SystemApi, crashes, kernel_log};
 
 pub(super) const PATH: &str = "/monitoring/health";
 const SMART_INTERVAL: Duration = Duration::from_secs(30 * 60);
@@ -43,6 +45,7 @@ pub(crate) struct Health {
     /// The state partition.
     pub(crate) state: PathBuf,
     space: Mutex<Option<PartitionSpace>>,
+    conditions: Mutex<Vec<Condition>>,
     crash: Mutex<Option<KernelMessage>>,
     pub(super) memory: Mutex<memory_tier::Samples>,
     /// `None` until the disks have been read once.
@@ -57,6 +60,7 @@ impl Health {
             roots,
             state,
             space: Mutex::default(),
+            conditions: Mutex::default(),
             crash: Mutex::default(),
             memory: Mutex::default(),
             // A development host never reads its disks.
@@ -72,6 +76,7 @@ impl Health {
         HostHealth {
             stalled_vms: stalled.into_keys().collect(),
             state_partition: *lock(&self.space),
+            conditions: lock(&self.conditions).clone(),
             last_crash: lock(&self.crash).clone(),
             last_kernel_error: kernel_log::summary().last_serious,
             disks: readings.into_iter().map(|it| it.health).collect(),
@@ -246,6 +251,29 @@ fn measure(state: &Path, data: &Path) -> Option<PartitionSpace> {
 }
 
 impl Monitor {
+    /// Samples this host's conditions, and keeps the time at which each began.
+    pub(super) async fn watch_conditions(&self, system: &dyn SystemApi) {
+        loop {
+            // Links are still coming up when the daemon starts.
+            background::next_pass(SAMPLE_INTERVAL).await;
+            if let Ok(system) = system
+                .system()
+                .await
+                .inspect_err(|it| background::failed(it))
+            {
+                let mut found = system.conditions;
+                let is_witness = self.cluster.read(|state| state.is_witness(self.host));
+                found.retain(|it| !is_witness || it.code != NO_VIRTUALIZATION);
+                let mut known = lock(&self.health.conditions);
+                for condition in &mut found {
+                    let earlier = known.iter().find(|it| it.code == condition.code);
+                    condition.since = earlier.map_or(condition.since, |it| it.since);
+                }
+                *known = found;
+            }
+        }
+    }
+
     /// Polls the hosts that are up. A host of an older version has no report.
     pub(super) async fn health_alerts(&self) -> Vec<Alert> {
         let hosts: Vec<_> = self.cluster.read(|state| {
@@ -288,6 +316,19 @@ fn alerts(host: HostId, name: &Name, report: &HostHealth, now: Millis) -> Vec<Al
     };
     let is_within = |it: &KernelMessage, period| now.0.saturating_sub(it.at.0) < period;
 
+    for it in &report.conditions {
+        let severity = match it.code.as_str() {
+            NO_VIRTUALIZATION | "no_link" | "address_conflict" => Critical,
+            "uplink_degraded" | "clock_wrong" | "disk_unresponsive" => Warning,
+            _ => continue,
+        };
+        raise(
+            it.code.as_str(),
+            severity,
+            it.cause.clone(),
+            it.next.as_str(),
+        );
+    }
     let percent = report.state_partition.map(PartitionSpace::used_percent);
     if let Some(percent @ FULL_WARNING_PERCENT..) = percent {
         let severity = match percent {
@@ -349,6 +390,22 @@ mod tests {
     }
 
     #[test]
+    fn conditions_are_reported_and_raise_alerts() {
+        let health = Health::new(Roots::default(), PathBuf::new());
+        let conditions = ["no_link", "no_driver", "uplink_degraded"].map(|code| Condition {
+            code: code.to_owned(),
+            cause: String::new(),
+            since: Millis(0),
+            next: String::new(),
+        });
+        *lock(&health.conditions) = conditions.into();
+        let name = "a".parse().unwrap();
+        let found = alerts(HostId::mint(), &name, &health.report(), Millis(0));
+        let found: Vec<_> = found.iter().map(|it| (&*it.kind, it.severity)).collect();
+        assert_eq!(found, [("no_link", Critical), ("uplink_degraded", Warning)]);
+    }
+
+    #[test]
     fn kernel_alerts_expire_and_the_others_follow_their_cause() {
         let message = KernelMessage {
             at: Millis(0),
@@ -357,6 +414,7 @@ mod tests {
         let kinds = |free_bytes, now| {
             let report = HostHealth {
                 stalled_vms: Vec::new(),
+                conditions: Vec::new(),
                 state_partition: Some(PartitionSpace {
                     total_bytes: 100,
                     free_bytes,

@@ -167,6 +167,7 @@ impl Monitor {
             background::track("performance samples", sampler::run(self, &roots, &*vms)),
             background::track("capacity", capacity::run(self)),
             background::track("clock readings", self.watch_clocks()),
+            background::track("host conditions", self.watch_conditions(&*system)),
             self.health.run(&self.data),
             background::track("webhook", webhook::run(self)),
             background::track("email", email::run(self)),

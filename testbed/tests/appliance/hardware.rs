@@ -68,13 +68,21 @@ fn drivers_consoles_and_limits_suit_a_server() -> Result<()> {
             "{limits}"
         );
 
+        let host = system.host.context("no host ID")?;
+        eventually("links and conditions are reported", secs(60), async || {
+            let nics = api.host_get(host).await?.inventory.nics;
+            let conditions = api.host_health_get(host).await?.conditions;
+            let has_condition = conditions.iter().any(|it| it.code == "no_driver");
+            Ok((has_condition && nics.iter().any(|it| it.carrier)).then_some(()))
+        })
+        .await?;
+
         for disable_vhost_net in [true, false] {
             let options = HostOptions {
                 disable_vhost_net,
                 ..HostOptions::default()
             };
-            api.host_options_set(system.host.context("no host ID")?, &options)
-                .await?;
+            api.host_options_set(host, &options).await?;
             // Reading the device would block. A path below it tells whether it exists.
             let error = agent
                 .read("/dev/vhost-net/x")

@@ -16,6 +16,7 @@ pub(super) async fn run(client: &Client, host: &Ref, output: Output) -> Result<(
     });
     let mut details = Details::default();
     details
+        .conditions(&health.conditions)
         .each("State partition", space)
         .add("Last kernel crash", dated(health.last_crash.as_ref()))
         .add(

@@ -349,8 +349,10 @@ fn details(status: &HostNetwork) -> Details {
     });
     let nics = status.nics.iter().map(|it| {
         let link = if it.carrier { "up" } else { "down" };
+        let speed = joined(it.speed_mbps.map(|it| format!(", {it} Mbit/s")));
+        let driver = joined(it.driver.iter().map(|it| format!(", driver {it}")));
         format!(
-            "{} ({}): {}, link {link}, MTU {}",
+            "{} ({}): {}, link {link}, MTU {}{speed}{driver}",
             it.name,
             it.aliases.join(" "),
             it.mac,

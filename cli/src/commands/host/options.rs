@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::args::CommaList;
 use crate::failure::Failure;
-use crate::output::{Details, Output, yes_no};
+use crate::output::{Details, Output, time, yes_no};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -47,7 +47,7 @@ pub(super) async fn clock(client: &Client, host: &Ref, output: Output) -> Result
             None => format!("{}, not responding", source.address),
         });
     let mut details = Details::default();
-    details.add(
+    details.each("Time", clock.time.map(time)).add(
         "Synchronized to",
         selected.map_or("none", |source| &source.address),
     );

@@ -1,6 +1,7 @@
 import type { DiskHealth, Host, KernelMessage, PartitionSpace } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
 import { QueryView } from "~/components/QueryView";
+import { ConditionNotice } from "~/components/notices";
 import { plural, sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { formatBytes } from "~/format/units";
@@ -15,9 +16,13 @@ const STATUS: Record<DiskHealth["status"], [Tone, string]> = {
 };
 
 export function HostHealthCard({ host }: { host: Host }) {
+  const health = useApi("host_health_get", { host: host.id }, POLLED);
   return (
     <Card title="Hardware health">
-      <QueryView query={useApi("host_health_get", { host: host.id }, POLLED)}>
+      {health.data?.conditions?.map((condition) => (
+        <ConditionNotice key={condition.code} condition={condition} />
+      ))}
+      <QueryView query={health}>
         {({ state_partition, last_crash, last_kernel_error, disks }) => (
           <Properties
             values={{

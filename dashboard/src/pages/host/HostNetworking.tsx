@@ -23,6 +23,8 @@ const nicColumns: Column<NicStatus>[] = [
       <Status tone={carrier ? "success" : "neutral"}>{carrier ? "Up" : "Down"}</Status>
     ),
   },
+  textColumn("Speed", ({ speed_mbps }) => speed_mbps && `${speed_mbps / 1000} Gbit/s`),
+  textColumn("Driver", (nic) => nic.driver),
   { header: "MAC address", cell: ({ mac }) => <code>{mac}</code> },
   textColumn("MTU", (nic) => nic.mtu),
   textColumn("Switch port", (nic) => nic.switch_port),

@@ -6,6 +6,7 @@ import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { enabledLabel } from "~/format/labels";
+import { formatDateTime } from "~/format/time";
 import { Card, Properties } from "~/ui/Card";
 import { Checkbox } from "~/ui/choice-fields";
 import { ListField } from "~/ui/text-fields";
@@ -33,6 +34,7 @@ export function HostOptionsCard({ host }: { host: Host }) {
           <Properties
             values={{
               "NTP servers": ntp_servers?.join(", ") || "From DHCP, or the cluster leader",
+              "Host time": clock.data?.time && formatDateTime(clock.data.time),
               Clock: clock.data ? describeClock(clock.data) : clock.error?.message,
               "vhost-net": enabledLabel(!disable_vhost_net),
             }}

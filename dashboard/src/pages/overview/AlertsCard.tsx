@@ -15,7 +15,10 @@ import { EmptyState } from "~/ui/placeholders";
 
 export function AlertsCard() {
   const alerts = useApi("alert_list", {}, POLLED);
-  const conditions = useApi("system_get").data?.conditions ?? [];
+  const system = useApi("system_get", {}, POLLED).data;
+  const conditions = (system?.conditions ?? []).filter(
+    ({ code }) => !alerts.data?.items.some(({ id }) => id === `${code}/${system?.host}`),
+  );
   return (
     <Card title="Alerts">
       <QueryView query={alerts}>

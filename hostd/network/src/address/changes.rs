@@ -48,6 +48,8 @@ pub(super) struct Progress {
     pub(super) unconfirmed: bool,
     /// The management address, if another machine also answers for it.
     pub(super) duplicate: Option<std::net::Ipv4Addr>,
+    /// The links after the devices were last configured.
+    pub(super) links: Vec<Link>,
     /// What LLDP announces, by link index.
     switch_ports: BTreeMap<u32, String>,
 }
@@ -78,6 +80,7 @@ pub(super) async fn maintain_devices(
         let interface = state.borrow_and_update().interface.clone();
         let devices = host::apply(&netlink, &settings).await;
         let devices = devices.and(limit_exposure(&netlink, &state).await);
+        let devices = devices.and(observe_links(&netlink, &progress).await);
         let address = ipv6.apply(&netlink, &settings, interface).await;
         let problem = devices.and(address).err().map(|error| chain(&error));
         let switch_ports = netlink.links().await.map(|links| lldp.poll(&links));
@@ -104,6 +107,29 @@ async fn limit_exposure(
     // The borrow keeps the management address from choosing another link meanwhile.
     let state = state.borrow();
     exposure::apply(&links, &addressed, state.interface.as_deref()).map_err(BridgeError::Exposure)
+}
+
+/// Records the links. Spare NICs are set up, because only then do they detect a cable.
+async fn observe_links(
+    netlink: &Netlink,
+    progress: &watch::Sender<Progress>,
+) -> Result<(), BridgeError> {
+    let links = netlink.links().await?;
+    for nic in links.iter().filter(|it| !it.up && is_physical(it)) {
+        if let Err(error) = netlink.ensure_up(nic).await {
+            tracing::debug!(%error, "a spare NIC stays down");
+        }
+    }
+    progress.send_modify(|it| it.links = links);
+    Ok(())
+}
+
+fn sysfs(link: &Link, file: &str) -> PathBuf {
+    Path::new(names::CLASS).join(&link.name).join(file)
+}
+
+fn is_physical(link: &Link) -> bool {
+    sysfs(link, "device").exists()
 }
 
 impl Management {
@@ -237,15 +263,15 @@ impl Management {
     /// The settings and the live status of the NICs.
     pub async fn status(&self) -> Result<HostNetwork, ApiError> {
         let mut links = self.links().await?;
-        links.retain(|link| {
-            Path::new(names::CLASS)
-                .join(&link.name)
-                .join("device")
-                .exists()
-        });
+        links.retain(is_physical);
         let switch_ports = self.progress.borrow().switch_ports.clone();
         let nic = |link: Link| NicStatus {
             mac: link.own_mac_text(),
+            // An unknown speed reads as -1.
+            speed_mbps: (hostd_sys::text(sysfs(&link, "speed")).parse().ok())
+                .filter(|it| link.carrier && *it > 0),
+            driver: (sysfs(&link, "device/driver").read_link().ok())
+                .and_then(|it| Some(it.file_name()?.to_str()?.to_owned())),
             name: link.name,
             aliases: link.altnames,
             carrier: link.carrier,

@@ -2,6 +2,7 @@
 
 mod cables;
 mod fallback;
+mod health;
 mod moves;
 mod servers;
 

@@ -102,9 +102,14 @@ async fn an_lacp_bond_carries_management_storage_and_guests_through_a_link_failu
     })
     .await;
 
+    until(&management, || management.conditions().is_empty()).await;
+    let reports = |text: &str| (management.conditions().iter()).any(|it| it.cause.contains(text));
     switch.ip("link set eth0 down");
     switch.reaches(&host, "fd10::7").await;
     guest.reaches(&switch, "10.10.0.1").await;
+    until(&management, || reports("nic0 of uplink `lan` has no link")).await;
+    switch.ip("link set eth1 nomaster;link set eth1 up");
+    until(&management, || reports("nic1 of uplink `lan` is not in")).await;
 
     management.set(on_nic0()).unwrap();
     until(&management, || {

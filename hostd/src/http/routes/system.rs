@@ -107,6 +107,9 @@ pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
             )
         });
     }
+    if system.witness {
+        (system.conditions).retain(|it| it.code != crate::host::system::NO_VIRTUALIZATION);
+    }
     Reply::json(&system, system.revision)
 }
 
