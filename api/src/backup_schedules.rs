@@ -146,6 +146,9 @@ pub struct BackupSchedule {
     pub max_age_days: Option<u16>,
     /// The VMs that the schedule selects now.
     pub selected_vms: Vec<VmId>,
+    /// The VMs of the current run that wait for room in the queue, and have no task yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_vms: Vec<VmId>,
     /// Why the last run skipped VMs, if it did.
     pub condition: Option<Condition>,
     /// Time of the last run.
@@ -163,7 +166,7 @@ pub struct BackupSchedule {
 pub struct BackupScheduleRun {
     /// The schedule. Its `condition` names the VMs that were skipped.
     pub schedule: BackupSchedule,
-    /// The new backups, each with its task.
+    /// The new backups, each with its task. Those of the schedule's `waiting_vms` follow later.
     pub backups: Vec<VmBackup>,
     /// Cluster revision produced by this request.
     pub revision: u64,

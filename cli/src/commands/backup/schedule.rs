@@ -314,6 +314,12 @@ async fn run_now(
     if !problems.is_empty() {
         return Err(Failure::Ended(problems.join("\n")));
     }
+    let waiting = run.schedule.waiting_vms.len();
+    if waiting > 0 && !wait.no_wait {
+        return Err(Failure::Timeout(format!(
+            "the run continues with {waiting} further VMs; see `lqx backup list`"
+        )));
+    }
     let outcome = if wait.no_wait { "started" } else { "finished" };
     output.object(
         &run,
@@ -383,6 +389,10 @@ fn details(schedule: &BackupSchedule, names: &Names) -> Details {
         .joined(
             "Selected now",
             schedule.selected_vms.iter().map(|vm| names.of(vm.0)),
+        )
+        .joined(
+            "Waiting",
+            schedule.waiting_vms.iter().map(|vm| names.of(vm.0)),
         )
         .add("Keep", if keep.is_empty() { "all" } else { &keep })
         .each("Age limit in days", schedule.max_age_days)

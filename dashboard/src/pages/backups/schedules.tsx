@@ -19,6 +19,7 @@ const columns: Column<BackupSchedule>[] = [
   nameColumn,
   { header: "Runs", kind: "wrap", width: "20%", cell: ({ spec }) => describeTiming(spec) },
   textColumn("VMs", ({ selected_vms }) => selected_vms.length, 80),
+  textColumn("Waiting", ({ waiting_vms }) => waiting_vms?.length ?? 0, 80),
   { header: "Target", cell: ({ spec }) => <TargetName id={spec.target} /> },
   {
     header: "Keeps",

@@ -42,6 +42,7 @@ const STEPS: &[(When, FollowUp)] = &[
     (Always, |step, it| vms::order::proceed(step, now(step, it))),
     (Always, |step, _| templates::proceed(step)),
     (Always, |step, _| backups::proceed(step)),
+    (NoShutdown, |step, _| backups::backlog::proceed(step)),
     (NotAccounts, |step, _| pool_evacuation::proceed(step)),
     (NotAccounts, |step, _| tasks::proceed(step)),
     (Always, |step, _| pools::datastore::proceed(step)),

@@ -163,6 +163,8 @@ features! {
     AnyPowerState = 6,
     /// Repositories have protection marks, and lost backups are reported.
     BackupInventory = 6,
+    /// Scheduled backups wait for room in the queue, and leave room for restores.
+    BackupBacklog = 6,
     /// Disks have an identity, and a VM adopts the whole definition from a backup or point.
     Adoption = 6,
     /// Recovery points can be 5 minutes apart, and a site's repository is pruned when it grows.

@@ -1,5 +1,6 @@
 //! VM backups: the job queue, restores, schedules and retention.
 
+mod backlog;
 mod clock;
 mod evacuation;
 mod instant;

@@ -16,7 +16,9 @@ use crate::rules::conflicts::Operation;
 use crate::transitions::{Step, hosts, tasks};
 
 /// Half of the cluster's limit of running tasks, so that backups cannot block other operations.
-const JOBS_MAX: usize = tasks::RUNNING_MAX / 2;
+pub(super) const JOBS_MAX: usize = tasks::RUNNING_MAX / 2;
+/// Further places in the queue, which schedules never fill.
+const JOBS_RESERVED: usize = 100;
 /// Started jobs per host. Each needs memory from the host's reserve.
 const STARTED_MAX: usize = 3;
 /// Started backups per host. Less than [`STARTED_MAX`], so that backups cannot delay a restore.
@@ -46,10 +48,17 @@ impl State {
         if self.conflicts_with_move(job) {
             return false;
         }
+        // A schedule's verification takes as long as a backup.
+        let is_backup = |it: &&Job| match it.work {
+            Work::Verify { then_expire, .. } => then_expire && self.has(Feature::BackupBacklog),
+            _ => it.backs_up().is_some(),
+        };
+        if is_backup(&job) && on_host.filter(is_backup).count() >= BACKUPS_STARTED_MAX {
+            return false;
+        }
         match &job.work {
             Work::Backup { vm, .. } => {
-                on_host.filter_map(Job::backs_up).count() < BACKUPS_STARTED_MAX
-                    && !started.filter_map(Job::backs_up).any(|other| other == *vm)
+                !started.filter_map(Job::backs_up).any(|other| other == *vm)
                     && self.vm(*vm).is_some_and(|vm| self.is_settled(vm))
             }
             Work::Restore(restore) => restore.is_allocated(),
@@ -88,7 +97,10 @@ impl State {
     /// Whether no operation is in progress that would keep a backup from reading the VM's disks.
     fn is_settled(&self, vm: &VmRecord) -> bool {
         let mut volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
-        self.ready_for(Operation::BackUp, vm).is_ok()
+        // A restore in place may have overtaken the backup.
+        let is_restored = !self.is_restoring(vm.id) && self.has_complete_disks(vm).is_ok();
+        (is_restored || !self.has(Feature::BackupBacklog))
+            && self.ready_for(Operation::BackUp, vm).is_ok()
             && volumes.all(|it| self.ready_for(Operation::BackUp, it).is_ok())
     }
 }
@@ -107,9 +119,13 @@ pub(crate) fn submit(step: &mut Step<'_>, mut job: Job) -> Result<Outcome, Refus
     }
     job.host = step.state.delegate_of(job.host);
     hosts::known(step, job.host)?.check_not_witness()?;
-    if step.state.backups.jobs.len() >= JOBS_MAX {
+    let limit = match step.state.has(Feature::BackupBacklog) {
+        true => JOBS_MAX + JOBS_RESERVED,
+        false => JOBS_MAX,
+    };
+    if step.state.backups.jobs.len() >= limit {
         return Err(Refused::exhausted(
-            format!("{JOBS_MAX} backup tasks are already queued or running"),
+            format!("{limit} backup tasks are already queued or running"),
             "wait for some tasks to finish, and spread schedules over the day",
         ));
     }

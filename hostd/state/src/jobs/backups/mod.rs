@@ -6,6 +6,7 @@
 //! repository's format.
 
 mod age_limit;
+pub(crate) mod backlog;
 pub(crate) mod catalog;
 mod configuration;
 pub(crate) mod contents;

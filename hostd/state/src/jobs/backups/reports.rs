@@ -5,8 +5,8 @@ use api::units::Percent;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    FoundBackup, Seeds, catalog, configuration, evacuation, history, inventory, jobs, restore,
-    schedules, targets,
+    FoundBackup, Seeds, backlog, catalog, configuration, evacuation, history, inventory, jobs,
+    restore, schedules, targets,
 };
 use crate::jobs::sites::sending;
 use crate::records::backups::{DAMAGED, Job, Mark, Notes, PackedFirmware, Stored, Work};
@@ -462,6 +462,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
     let cause = "the cluster was recovered during the task";
     let fault = fault("unavailable", cause, "repeat the request");
     inventory::abandon(step);
+    backlog::abandon(step);
     restore::attachments::abandon(step, &fault);
     for job in step.state.backup_jobs().cloned().collect::<Vec<_>>() {
         if let Work::RestoreDisk(plan) = &job.work {

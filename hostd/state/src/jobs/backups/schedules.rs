@@ -7,18 +7,15 @@ use std::collections::BTreeSet;
 use api::backup_schedules::{
     BACKUP_SCHEDULES_MAX, BOOT_TEST_SECONDS_MAX, BackupSchedule, BackupScheduleSpec, BackupTiming,
 };
-use api::backups::VmBackupCreate;
-use api::condition::Condition;
 use api::ids::{BackupId, BackupScheduleId, TaskId};
 use api::names::Ref;
 use api::units::Millis;
 use api::vms::VmPhase;
 
-use super::{catalog, targets};
+use super::{backlog, targets};
 use crate::records::backups::{BackupRecord, Contents, Job, ScheduleRecord, ZoneRules, calendar};
 use crate::records::{Feature, Order, Outcome, Refused, State, VmRecord};
 use crate::rules::conflicts::Operation;
-use crate::transitions::joining::listed;
 use crate::transitions::{self, Step};
 
 pub(super) const INTERVAL_MINUTES_MAX: u32 = 7 * 24 * 60;
@@ -58,9 +55,12 @@ impl State {
         let is_selected = |vm: &&VmRecord| {
             vms.contains(&Ref::Id(vm.id.0)) || vm.tags.iter().any(|tag| tags.contains(tag))
         };
-        let existing = self.vms().filter(|vm| vm.phase != VmPhase::Deleting);
-        let own = existing.filter(|vm| self.permits(Operation::Run, &vm.id).is_ok());
+        let own = self.vms().filter(|vm| self.is_schedulable(vm));
         own.filter(is_selected).collect()
+    }
+
+    pub(super) fn is_schedulable(&self, vm: &VmRecord) -> bool {
+        vm.phase != VmPhase::Deleting && self.permits(Operation::Run, &vm.id).is_ok()
     }
 
     /// A backup schedule as the API shows it.
@@ -73,6 +73,7 @@ impl State {
             spec,
             max_age_days: schedule.max_age_days,
             selected_vms: (self.scheduled_vms(schedule).iter().map(|vm| vm.id)).collect(),
+            waiting_vms: schedule.waiting.iter().map(|it| it.0).collect(),
             condition: schedule.condition.clone(),
             last_run_at: schedule.last_run_at,
             next_run_at: schedule.next_run_at,
@@ -135,6 +136,8 @@ pub(super) fn create(
         max_age_days: None,
         next_run_at: None,
         spec,
+        waiting: Vec::new(),
+        skipped: Vec::new(),
         condition: None,
         last_run_at: None,
         created_at: step.at,
@@ -170,7 +173,12 @@ pub(super) fn update(
     };
     let is_retimed = clock(&spec) != clock(&schedule.spec);
     schedule.zone = checked_zone(&spec, zone)?;
+    if spec.paused && !schedule.spec.paused {
+        schedule.waiting.clear();
+    }
     schedule.spec = spec;
+    let selected = step.state.scheduled_vms(&schedule);
+    (schedule.waiting).retain(|it| selected.iter().any(|vm| vm.id == it.0));
     if is_retimed {
         schedule.plan_next_run(step.at);
     }
@@ -259,52 +267,7 @@ pub(super) fn run(
             };
         schedule.plan_next_run(after);
     }
-    let vms = step.state.scheduled_vms(&schedule).into_iter();
-    let vms: Vec<_> = vms.map(|vm| (vm.id, vm.name.clone())).collect();
-    let (mut skipped, mut reason) = (Vec::new(), None);
-    for (index, (vm, name)) in vms.iter().enumerate() {
-        let request = VmBackupCreate {
-            vm: Ref::Id(vm.0),
-            target: schedule.spec.target.clone(),
-            full: false,
-            quiesce: schedule.spec.quiesce,
-            notes: String::new(),
-        };
-        let queued = match ids.get(index) {
-            Some((backup, task)) => step.within(step.state.vms.project(vm.0), |step| {
-                catalog::create(step, *backup, *task, &request, Some(id))
-            }),
-            None => Err(Refused::wrong_phase(
-                "the selection changed as the run began",
-                "run the schedule again",
-            )),
-        };
-        if let Err(refused) = queued {
-            skipped.push(format!("`{name}`"));
-            reason.get_or_insert(refused);
-        }
-    }
-    let problem = match reason {
-        Some(first) => Some((
-            format!(
-                "the last run skipped {}: {}",
-                listed(&skipped),
-                first.message
-            ),
-            first.hint,
-        )),
-        None if vms.is_empty() => Some((
-            "the last run selected no VMs".to_owned(),
-            "check the schedule's VMs and tags, or pause the schedule".to_owned(),
-        )),
-        None => None,
-    };
-    schedule.condition = problem.map(|(cause, next)| Condition {
-        code: "backup_missed".to_owned(),
-        cause,
-        since: step.at,
-        next,
-    });
+    backlog::add_run(step, &mut schedule, ids);
     schedule.last_run_at = Some(step.at);
     Ok(put(step, schedule))
 }

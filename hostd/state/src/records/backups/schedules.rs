@@ -3,7 +3,7 @@
 use api::backup_schedules::BackupScheduleSpec;
 use api::condition::Condition;
 use api::configuration_backups::ConfigurationBackup;
-use api::ids::BackupScheduleId;
+use api::ids::{BackupId, BackupScheduleId, TaskId, VmId};
 use api::names::{Name, Ref};
 use api::units::Millis;
 use api::users::Secret;
@@ -28,6 +28,13 @@ pub struct ScheduleRecord {
     /// The age limit of its backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_days: Option<u16>,
+    /// The VMs that wait for room in the job queue, in order. A VM lacks IDs if it was selected
+    /// after its run was proposed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) waiting: Vec<(VmId, Option<(BackupId, TaskId)>)>,
+    /// The quoted names of the VMs that the last run has skipped, while others still wait.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) skipped: Vec<String>,
     /// Why the last run skipped VMs.
     pub condition: Option<Condition>,
     /// Time of the last run.

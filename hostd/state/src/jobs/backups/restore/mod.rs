@@ -172,7 +172,15 @@ fn original(state: &State, contents: &Contents) -> Result<VmRecord, Refused> {
         )
     })?;
     state.permits(Operation::RestoreInPlace, vm)?;
-    state.permits(Operation::BeginRestore, vm)?;
+    // A scheduled backup that has not started waits for the restore.
+    let yields = |job: &Job| {
+        let entry = state.backup(BackupId(job.subject().1));
+        !job.started && entry.is_some_and(|it| it.schedule.is_some())
+    };
+    let mut backups = (state.backup_jobs()).filter(|it| it.backs_up() == Some(vm.id));
+    if !(state.has(Feature::BackupBacklog) && backups.all(yields)) {
+        state.permits(Operation::BeginRestore, vm)?;
+    }
     Ok(vm.clone())
 }
 

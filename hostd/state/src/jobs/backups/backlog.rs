@@ -1,0 +1,117 @@
+//! Feeds the VMs of a schedule's run into the job queue, as the queue has room.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api::backups::VmBackupCreate;
+use api::ids::{BackupId, TaskId};
+use api::names::{Name, Ref};
+
+use super::{catalog, jobs, reports};
+use crate::records::backups::ScheduleRecord;
+use crate::records::{Feature, Gather, Order, Refused, State};
+use crate::transitions::Step;
+use crate::transitions::joining::listed;
+
+const MISSED: &str = "backup_missed";
+
+/// Begins a run. VMs that still wait from the previous run keep their places at the front.
+pub(super) fn add_run(
+    step: &mut Step<'_>,
+    schedule: &mut ScheduleRecord,
+    ids: &[(BackupId, TaskId)],
+) {
+    let vms = step.state.scheduled_vms(schedule);
+    schedule.skipped.clear();
+    schedule.condition = vms.is_empty().then(|| {
+        let next = "check the schedule's VMs and tags, or pause the schedule";
+        reports::fault(MISSED, "the last run selected no VMs", next).condition(step.at)
+    });
+    let late: BTreeSet<_> = schedule.waiting.iter().map(|it| it.0).gather();
+    let (mut counts, mut entries, mut skipped) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (index, vm) in vms.into_iter().enumerate() {
+        if late.contains(&vm.id) {
+            let refused = Refused::wrong_phase(
+                "the previous run has not finished",
+                "run the schedule less often",
+            );
+            skipped.push((vm.name.clone(), refused));
+            continue;
+        }
+        let rank = counts.entry(vm.host).or_insert(0_usize);
+        *rank += 1;
+        entries.push((*rank, (vm.id, ids.get(index).copied())));
+    }
+    if entries.len() > room(step.state) {
+        // The hosts take turns, so that all of them have work.
+        entries.order_by_key(|it| it.0);
+    }
+    schedule.waiting.extend(entries.into_iter().map(|it| it.1));
+    fill(step, schedule, skipped);
+}
+
+/// Runs after every command. The oldest run goes first.
+pub(crate) fn proceed(step: &mut Step<'_>) {
+    while room(step.state) > 0 {
+        let waiting = (step.state.backup_schedules()).filter(|it| !it.waiting.is_empty());
+        let Some(mut schedule) = waiting.min_by_key(|it| it.waiting[0].1).cloned() else {
+            return;
+        };
+        fill(step, &mut schedule, Vec::new());
+        // The revision stays, or every edit during a run would be refused as outdated.
+        step.state.backups.schedules.put(schedule);
+        // The jobs of unreachable hosts fail at once, which makes room again.
+        reports::proceed(step);
+    }
+}
+
+/// Ends the runs of a recovered cluster, because the former cluster may have used their IDs.
+pub(super) fn abandon(step: &mut Step<'_>) {
+    let waiting = (step.state.backup_schedules()).filter(|it| !it.waiting.is_empty());
+    for mut schedule in waiting.cloned().collect::<Vec<_>>() {
+        schedule.waiting.clear();
+        step.state.backups.schedules.put(schedule);
+    }
+}
+
+fn room(state: &State) -> usize {
+    match state.has(Feature::BackupBacklog) {
+        true => jobs::JOBS_MAX.saturating_sub(state.backups.jobs.len()),
+        false => usize::MAX,
+    }
+}
+
+/// Queues the backups that fit, and names the skipped VMs in the schedule's condition.
+fn fill(step: &mut Step<'_>, schedule: &mut ScheduleRecord, mut skipped: Vec<(Name, Refused)>) {
+    let count = room(step.state).min(schedule.waiting.len());
+    let id = Some(schedule.id);
+    for (vm, ids) in schedule.waiting.drain(..count) {
+        let request = VmBackupCreate {
+            vm: Ref::Id(vm.0),
+            target: schedule.spec.target.clone(),
+            full: false,
+            quiesce: schedule.spec.quiesce,
+            notes: String::new(),
+        };
+        skipped.extend(step.within(step.state.vms.project(vm.0), |step| {
+            let record = step.state.vm(vm).filter(|it| step.state.is_schedulable(it));
+            let name = record?.name.clone();
+            let refused = match ids {
+                Some((backup, task)) => catalog::create(step, backup, task, &request, id).err()?,
+                None => Refused::wrong_phase(
+                    "the selection changed as the run began",
+                    "run the schedule again",
+                ),
+            };
+            Some((name, refused))
+        }));
+    }
+    if let Some((_, first)) = skipped.first() {
+        let names = &mut schedule.skipped;
+        names.extend(skipped.iter().map(|it| format!("`{}`", it.0)));
+        let cause = format!("the last run skipped {}: {}", listed(names), first.message);
+        schedule.condition = Some(reports::fault(MISSED, &cause, &first.hint).condition(step.at));
+    }
+    if schedule.waiting.is_empty() {
+        schedule.skipped.clear();
+    }
+}

@@ -1,0 +1,107 @@
+//! Runs that exceed the job queue, and restores during a run.
+
+use hostd_state::invariants;
+
+use super::*;
+
+/// Skips the checks of [`World::ok`], which are slow with hundreds of VMs.
+fn apply_unchecked(world: &mut World, command: Command) {
+    let (revision, meta) = (world.state.revision() + 1, Meta::host(world.at));
+    world.state.apply(revision, &meta, &command).unwrap();
+}
+
+/// A schedule that selects `count` VMs, and a backup of the first.
+fn scheduled(count: u128) -> (World, BackupId) {
+    let (mut world, backup) = backed_up();
+    schedule(&mut world, 7, true);
+    for number in 1..count {
+        let spec = VmCreate {
+            tags: vec![name("prod")],
+            ..three::on_disks(&format!("vm-{number}"), &[])
+        };
+        let vm = VmId(Uuid::from_u128(1000 + number));
+        apply_unchecked(&mut world, create(vm, spec));
+    }
+    (world, backup)
+}
+
+fn run(world: &mut World) {
+    let tasks = (0..world.state.vms().count()).map(|_| world.task());
+    let command = change(BackupChange::ScheduleRun {
+        schedule: NIGHTLY,
+        due: None,
+        ids: tasks.map(|task| (BackupId(task.0), task)).collect(),
+        zone: None,
+    });
+    apply_unchecked(world, command);
+}
+
+fn view(world: &World) -> api::backup_schedules::BackupSchedule {
+    let record = world.state.backup_schedule(NIGHTLY).unwrap();
+    world.state.backup_schedule_view(record)
+}
+
+#[test]
+fn the_vms_beyond_a_full_queue_get_their_turn_and_a_restore_goes_first() {
+    let (mut world, backup) = scheduled(510);
+    run(&mut world);
+    let last = view(&world).waiting_vms;
+    assert_eq!((last.len(), view(&world).condition), (10, None));
+    let stored = snapshot::encode(&world.state).unwrap();
+    assert!(snapshot::decode(&stored).unwrap() == world.state);
+
+    run(&mut world);
+    assert_eq!(view(&world).waiting_vms.len(), 510);
+    assert_eq!(view(&world).condition.unwrap().code, "backup_missed");
+    for vm in last {
+        let task = world.state.backup_jobs().next().unwrap().task;
+        apply_unchecked(&mut world, change(BackupChange::Cancel { task }));
+        assert!((world.state.backup_jobs()).any(|it| it.backs_up() == Some(vm)));
+    }
+
+    assert_eq!(world.state.backup_jobs().count(), 500);
+    let (volume, report) = (NEW_VOLUME, Report::Ready);
+    let command = restore(&mut world, backup, as_copy());
+    apply_unchecked(&mut world, command);
+    apply_unchecked(&mut world, Command::VolumeObserved { volume, report });
+    assert!(
+        world
+            .state
+            .next_backup_job(HOST)
+            .unwrap()
+            .restore()
+            .is_some()
+    );
+    assert_eq!(invariants::violations(&world.state), [""; 0]);
+
+    edit_schedule(&mut world, |it| {
+        (it.tags, it.vms) = (Vec::new(), vec![by_name("web")])
+    });
+    assert_eq!(view(&world).waiting_vms, [WEB]);
+    world.state.found(HOST, &Meta::host(world.at)).unwrap();
+    assert!(view(&world).waiting_vms.is_empty());
+}
+
+#[test]
+fn scheduled_verifications_leave_a_slot_for_a_restore() {
+    let (mut world, backup) = scheduled(3);
+    run(&mut world);
+    let first = start(&mut world);
+    succeed(&mut world, &first);
+    start(&mut world);
+    start(&mut world);
+    begin_restore(&mut world, backup, as_copy());
+    assert!(start(&mut world).restore().is_some());
+}
+
+#[test]
+fn a_restore_in_place_overtakes_the_queued_backup_of_a_schedule() {
+    let (mut world, backup) = scheduled(1);
+    let queued = run_schedule(&mut world);
+    begin_restore(&mut world, backup, in_place());
+    let job = commit(&mut world);
+    assert!(world.state.next_backup_job(HOST).is_none());
+    succeed(&mut world, &job);
+    finish_all(&mut world);
+    assert_eq!(phase(&world, queued), Some(VmBackupPhase::Ready));
+}
