@@ -149,6 +149,8 @@ features! {
     LiveFirmware = 6,
     /// A VM's further volume moves wait their turn.
     MoveQueue = 6,
+    /// A local volume must fit into an ext4 file.
+    LocalSizeLimit = 6,
     /// Boot entries follow their disks to new positions.
     BootDisk = 6,
     /// New VMs get a machine type that can hot-remove devices from the root bus.

@@ -14,6 +14,9 @@ use api::units::{Bytes, Mib};
 use crate::records::space::{Measurement, Storage, bytes};
 use crate::records::{Feature, Gather, Refused, State, VmRecord, VolumeRecord};
 
+/// A file on ext4 has fewer than 2³² blocks of 4 KiB.
+const LOCAL_SIZE_MAX: Mib = Mib((16 << 20) - 1);
+
 /// The space of a pool or of a host's local storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
@@ -32,14 +35,17 @@ pub(crate) struct Need {
     reserved_bytes: u64,
     /// Is written at once.
     data_bytes: u64,
+    /// The size of the largest volume that is created or enlarged.
+    largest_mib: u64,
 }
 
 impl Need {
-    /// A new volume, or more space for an existing one.
+    /// A new volume.
     pub(crate) fn volume(size: Mib) -> Self {
         Self {
             reserved_bytes: bytes(size.0),
             data_bytes: 0,
+            largest_mib: size.0,
         }
     }
 
@@ -56,14 +62,23 @@ impl Need {
         Self {
             reserved_bytes: bytes(size.0).max(data_bytes),
             data_bytes,
+            largest_mib: size.0,
+        }
+    }
+
+    /// More space for an existing volume.
+    pub(crate) fn growth(from: Mib, to: Mib) -> Self {
+        Self {
+            reserved_bytes: bytes(to.0 - from.0),
+            ..Self::volume(to)
         }
     }
 
     /// Data that does not count against the overcommit limit.
     pub(crate) fn data(size: Mib) -> Self {
         Self {
-            reserved_bytes: 0,
             data_bytes: bytes(size.0),
+            ..Self::default()
         }
     }
 
@@ -74,6 +89,7 @@ impl Need {
         Self {
             reserved_bytes: size.max(data_bytes),
             data_bytes,
+            largest_mib: 0,
         }
     }
 
@@ -87,6 +103,7 @@ impl Need {
         Self {
             reserved_bytes: self.reserved_bytes.saturating_add(other.reserved_bytes),
             data_bytes: self.data_bytes.saturating_add(other.data_bytes),
+            largest_mib: self.largest_mib.max(other.largest_mib),
         }
     }
 }
@@ -188,6 +205,14 @@ impl State {
     }
 
     fn check_storage(&self, storage: Storage, need: Need) -> Result<(), Refused> {
+        let largest = Mib(need.largest_mib);
+        if self.has(Feature::LocalSizeLimit) && storage.pool().is_none() && largest > LOCAL_SIZE_MAX
+        {
+            return Err(Refused::invalid(
+                format!("a volume on local storage must be smaller than 16 TiB, not {largest}"),
+                "use a pool, or several smaller volumes",
+            ));
+        }
         let is_checked = self.has(Feature::Space)
             && need != Need::default()
             && self.pool_properties(storage.pool()).allocation == Allocation::Thin;

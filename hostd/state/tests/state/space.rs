@@ -428,3 +428,24 @@ fn a_deletion_waits_for_the_volumes_while_their_host_is_up() {
 fn has_running_task(world: &World) -> bool {
     world.state.tasks().any(|it| it.phase == TaskPhase::Running)
 }
+
+#[test]
+fn a_local_volume_stays_below_the_file_size_limit_of_ext4() {
+    let (mut world, limit) = (world(), 16_u64 << 20);
+    let grow = json!({"command": "volume_grow", "volume": DATA, "update": {"size": limit}});
+    for request in [
+        volume(&mut world, json!({"name": "large", "size": limit})),
+        command(&mut world, grow),
+    ] {
+        let refusal = world.refused(request);
+        assert!(refusal.contains("smaller than 16 TiB"), "{refusal}");
+    }
+    for spec in [
+        json!({"name": "large", "size": limit - 1}),
+        json!({"name": "large", "size": limit, "pool": "nas"}),
+    ] {
+        let mut world = self::world();
+        let request = volume(&mut world, spec);
+        world.ok(request);
+    }
+}

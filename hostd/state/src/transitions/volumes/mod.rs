@@ -399,7 +399,7 @@ pub(crate) fn grow(
             "choose a larger size; volumes cannot shrink",
         ));
     }
-    let more = Need::volume(Mib(update.size.0 - volume.size.0));
+    let more = Need::growth(volume.size, update.size);
     let need = volume.linked_to().is_none().then_some((volume.pool, more));
     step.state.check_space(volume.host, need)?;
     step.task_begin(task, TaskKind::VolumeGrow, id.0)?;

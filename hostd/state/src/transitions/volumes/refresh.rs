@@ -196,7 +196,7 @@ pub(crate) fn check(
         return Ok(());
     }
     state.lun_has_size(volume, size)?;
-    let more = Need::volume(Mib(size.0 - volume.size.0));
+    let more = Need::growth(volume.size, size);
     let need = volume.linked_to().is_none().then_some((volume.pool, more));
     state.check_space(volume.host, need)
 }
