@@ -157,6 +157,8 @@ features! {
     RootBusEject = 6,
     /// Snapshots record and restore the memory size at boot.
     BootMemory = 6,
+    /// An evacuation migrates several VMs at a time.
+    ParallelEvacuation = 6,
     /// The cluster assigns the addresses of isolated and NAT networks.
     Addresses = 6,
     /// Templates keep their networks and security groups, and unshare their disks.

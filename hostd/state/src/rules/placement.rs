@@ -62,7 +62,8 @@ pub(crate) fn place<T>(
             Err(refusal) => refusals.push((host, refusal)),
             Ok((burden, fitting)) => {
                 let close = (host.id == near, Reverse(host.id));
-                let spare = to_spare(state, host) - i128::from(burden.memory.0);
+                let spare =
+                    to_spare(state, host) - i128::from(burden.memory.0) - incoming(state, host.id);
                 let room = match state.placement {
                     Placement::Pack if spare >= 0 => (true, -spare),
                     _ => (false, spare),
@@ -82,6 +83,15 @@ pub(crate) fn place<T>(
         None if is_transient => Err(nowhere(&refusals).awaiting_host()),
         None => Err(nowhere(&refusals)),
     }
+}
+
+/// The memory of the VMs that are migrating to the host.
+fn incoming(state: &State, host: HostId) -> i128 {
+    let vms = state.usage.migrating.iter().filter_map(|it| state.vm(*it));
+    vms.filter(|it| it.migrations.destination() == Some(host))
+        .filter(|_| state.has(Feature::ParallelEvacuation))
+        .map(|it| i128::from(it.guest_charge().total))
+        .sum()
 }
 
 /// What comes need not be divided among NUMA nodes of the host.

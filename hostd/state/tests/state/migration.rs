@@ -188,14 +188,6 @@ fn an_evacuation_follows_its_plan() {
     });
     for planned in plan {
         assert_eq!(planned.method, EvacuationMethod::Live);
-        assert_eq!(
-            world
-                .state
-                .vms()
-                .filter_map(|vm| vm.migrations.active)
-                .count(),
-            1
-        );
         let active = world.vm(planned.vm).migrations.active.unwrap();
         assert_eq!(
             Some(&world.state.host(active.to).unwrap().name),
@@ -319,4 +311,26 @@ fn cancelling_an_evacuation_task_ends_maintenance_mode_but_cancelling_its_child_
             cancels_child
         );
     }
+}
+
+#[test]
+fn an_evacuation_migrates_three_vms_at_a_time_and_keeps_a_group_together() {
+    let mut world = three::world();
+    world.ok(raise());
+    let vms = [200, 201, 202, 203, 204].map(|id| VmId(uuid::Uuid::from_u128(id)));
+    for (number, vm) in vms.into_iter().enumerate() {
+        let mut spec = on_disks(&format!("vm-{number}"), &[]);
+        spec.affinity.together = (number < 2).then(|| name("pair"));
+        runs(&mut world, vm, spec);
+    }
+    let (host, on) = (HOST, true);
+    world.ok(Command::HostMaintenance { host, on });
+    let migrating = |world: &World| vms.map(|vm| world.vm(vm).migrations.active.is_some());
+    assert_eq!(migrating(&world), [true, false, true, true, false]);
+
+    let first = world.vm(vms[0]).migrations.active.unwrap();
+    world.ok(report(vms[0], first.task, MigrationReport::Received));
+    world.ok(report(vms[0], first.task, resumed()));
+    assert_eq!(migrating(&world), [false, true, true, true, false]);
+    assert_eq!(world.vm(vms[1]).migrations.destination(), Some(first.to));
 }

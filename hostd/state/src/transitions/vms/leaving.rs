@@ -1,5 +1,5 @@
-//! Evacuates a host in maintenance mode, one VM at a time. [`evacuation`] live-migrates the VMs that
-//! allow it. The others are suspended to their shared pool and resumed on another host:
+//! Evacuates a host in maintenance mode. [`evacuation`] live-migrates the VMs that allow it. The
+//! others are suspended to their shared pool and resumed on another host, one at a time:
 //!
 //! ```text
 //!   Running ───► Suspending ──its state is in the pool──► Starting elsewhere ───► Running
@@ -29,8 +29,10 @@ const NEXT: &str = "reboot the VM to restart it on another suitable host, stop i
 const NEXT_IF_BOUND: &str =
     "fix the cause and retry the evacuation by requesting maintenance mode again, or stop the VM";
 
-/// Has the next VM leave each host in maintenance from which none is under way. Called after every command, for any of them may have made
-/// room for it.
+/// Leaves one of the host's four migration slots to users.
+const MIGRATIONS_MAX: usize = 3;
+
+/// Starts moving the next VMs of each host in maintenance. Any command may have made room for them.
 pub(crate) fn proceed(step: &mut Step<'_>) {
     let state = &step.state;
     let has_vms = |host: &&HostRecord| {
@@ -44,17 +46,30 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             vm.migrations.active.is_some()
                 && !step.state.host(vm.host).is_some_and(HostRecord::is_up)
         };
-        if !step
-            .state
-            .vms()
-            .any(|vm| vm.leaves_from(host) && !is_stalled(vm))
-        {
-            next(step, host);
+        let leaving = (step.state.vms()).filter(|vm| vm.leaves_from(host) && !is_stalled(vm));
+        let leaving: Vec<_> = leaving.cloned().collect();
+        // A suspended VM has no memory reserved at its destination, so it moves alone.
+        if leaving.len() < slots(step.state) && leaving.iter().all(|vm| vm.leaving.is_none()) {
+            next(step, host, leaving);
         }
     }
 }
 
-fn next(step: &mut Step<'_>, from: HostId) {
+fn slots(state: &State) -> usize {
+    match state.has(Feature::ParallelEvacuation) {
+        true => MIGRATIONS_MAX,
+        false => 1,
+    }
+}
+
+/// Whether the destination of one VM depends on where the other arrives.
+fn share_a_group(one: &VmRecord, other: &VmRecord) -> bool {
+    let (one, other) = (&one.affinity, &other.affinity);
+    (one.together.is_some() && one.together == other.together)
+        || (one.apart.is_some() && one.apart == other.apart)
+}
+
+fn next(step: &mut Step<'_>, from: HostId, mut leaving: Vec<VmRecord>) {
     let state = &step.state;
     let maintenance = state.host(from).and_then(|host| host.maintenance.as_ref());
     let may = |vm: &VmRecord| !maintenance.is_some_and(|it| it.stay.contains_key(&vm.id));
@@ -71,9 +86,16 @@ fn next(step: &mut Step<'_>, from: HostId) {
             .filter(|vm| rules::vms::evacuation::is_live(step.state, vm))
             .cloned()
         {
-            if evacuation::start(step, &vm) {
+            let waits = (leaving.iter()).any(|it| it.id == id || share_a_group(it, &vm));
+            if !waits && evacuation::start(step, &vm) {
+                leaving.push(vm);
+            }
+            if leaving.len() >= slots(step.state) {
                 return;
             }
+            continue;
+        }
+        if !leaving.is_empty() {
             continue;
         }
         let way = vm.and_then(|vm| Some((vm.clone(), way_out(step.state, vm).ok()?)));

@@ -1,4 +1,4 @@
-//! Evacuates a host in maintenance mode by live migration, one VM at a time.
+//! Evacuates a host in maintenance mode by live migration.
 //!
 //! Every step follows from the state, so an evacuation continues after any daemon restarts. VMs
 //! that can never be live-migrated as configured are left to [`leaving`].
