@@ -5,9 +5,10 @@
 
 use uuid::Uuid;
 
+use super::blocks::Block;
 use super::firmware_raid::{self, RaidFormat};
 use super::partitions::{MARK_OFFSET, MIB, TYPE_ESP, Table, mark};
-use super::read_at::{ReadAt, Window};
+use super::read_at::{Device, ReadAt, Window};
 use crate::host::fat::Fat;
 
 /// Where a loader must lie so that firmware starts a disk by itself (UEFI 2.10 §3.5.1.1).
@@ -57,6 +58,19 @@ impl Content {
             Self::FirmwareRaid { install, .. } => *install,
             _ => None,
         }
+    }
+
+    /// Reads these disks in parallel. A disk that does not respond is unreadable.
+    pub fn of_each(disks: &[Block]) -> Vec<Self> {
+        let contents = super::probe::each(disks, |disk| match Device::open(&disk.path) {
+            Ok(device) => Self::of(&device, disk.sector),
+            Err(error) => Self::Unreadable(error.to_string()),
+        });
+        let late = || Self::Unreadable("the disk does not respond".to_owned());
+        contents
+            .into_iter()
+            .map(|it| it.unwrap_or_else(late))
+            .collect()
     }
 
     /// Looks at a disk.

@@ -18,7 +18,7 @@ use super::blocks::{self, Block};
 use super::cmdline::Cmdline;
 use super::partitions::{TYPE_DATA, TYPE_ESP, TYPE_STATE, Table};
 use super::read_at::Device;
-use super::{Roots, efivars, text};
+use super::{Roots, efivars, probe, text};
 use crate::storage::driver::dm_crypt;
 
 /// What this machine is, as far as its disks tell.
@@ -115,10 +115,7 @@ fn only_copy(roots: &Roots, copies: Vec<&(Block, Table)>) -> Option<Discovered> 
     if mounted.is_some() || !copies.iter().any(|(other, _)| is_another(other)) {
         return Some(own(roots, block, table));
     }
-    let names = copies.iter().map(|(block, _)| match block.serial.as_str() {
-        "" => block.name.clone(),
-        serial => format!("{} ({serial})", block.name),
-    });
+    let names = copies.iter().map(|(block, _)| probe::label(block));
     let names = names.collect::<Vec<_>>().join(", ");
     // The rescue screen shows 160 characters.
     Some(Discovered::Rescue {
@@ -138,7 +135,7 @@ fn is_mounted(roots: &Roots, block: &Block, table: &Table) -> bool {
 }
 
 /// Whether two block devices are paths to one disk, as with Fibre Channel or dual-ported SAS.
-fn is_same_disk(roots: &Roots, one: &Block, other: &Block) -> bool {
+pub(crate) fn is_same_disk(roots: &Roots, one: &Block, other: &Block) -> bool {
     let identity = |block: &Block| {
         let folder = roots.sys.join("class/block").join(&block.name);
         let wwids = ["wwid", "device/wwid"].map(|file| text(folder.join(file)));
@@ -167,15 +164,16 @@ pub fn booted_disk(roots: &Roots) -> Option<String> {
     found.map(|(block, _)| block.name)
 }
 
-/// Every disk that has a valid GPT.
+/// Every responsive disk that has a valid GPT.
 pub(crate) fn tables(roots: &Roots) -> Vec<(Block, Table)> {
-    let disks = blocks::all(roots).into_iter().filter(Block::is_disk);
+    let mut disks = blocks::all(roots);
+    disks.retain(Block::is_disk);
+    let tables = probe::each(&disks, |disk| {
+        Table::read(&Device::open(&disk.path).ok()?, disk.sector)
+    });
+    let disks = disks.into_iter().zip(tables);
     disks
-        .filter_map(|block| {
-            let device = Device::open(&block.path).ok()?;
-            let table = Table::read(&device, block.sector)?;
-            Some((block, table))
-        })
+        .filter_map(|(disk, table)| Some((disk, table??)))
         .collect()
 }
 

@@ -8,7 +8,6 @@ use vmm::config;
 
 use super::blocks::{self, Block};
 use super::content::Content;
-use super::read_at::Device;
 use super::{Roots, text};
 
 /// Everything, looked at now. Reads the edges of every disk: call it from a blocking task.
@@ -117,18 +116,30 @@ pub fn product(roots: &Roots) -> String {
     both.trim().to_owned()
 }
 
+/// The server's serial number from SMBIOS, or else that of its chassis. Empty if there is none.
+pub fn serial(roots: &Roots) -> String {
+    let read = |name: &str| text(roots.sys.join("class/dmi/id").join(name));
+    let placeholders = [
+        "",
+        "default string",
+        "not specified",
+        "to be filled by o.e.m.",
+    ];
+    let mut serials = ["product_serial", "chassis_serial"].into_iter().map(read);
+    let serial = serials.find(|it| !placeholders.contains(&it.to_lowercase().as_str()));
+    serial.unwrap_or_default()
+}
+
 /// The disks, with what is on them.
 pub fn disks(roots: &Roots) -> Vec<DiskInfo> {
-    let disks = blocks::all(roots).into_iter().filter(Block::is_disk);
-    disks.map(|block| disk(&block)).collect()
+    let mut disks = blocks::all(roots);
+    disks.retain(Block::is_disk);
+    let contents = disks.iter().zip(Content::of_each(&disks));
+    contents.map(|(block, it)| disk(block, &it)).collect()
 }
 
 /// One disk, as the API shows it.
-pub fn disk(block: &Block) -> DiskInfo {
-    let content = match Device::open(&block.path) {
-        Ok(device) => Content::of(&device, block.sector),
-        Err(error) => Content::Unreadable(error.to_string()),
-    };
+pub fn disk(block: &Block, content: &Content) -> DiskInfo {
     let words = match (&block.used_by, block.san) {
         (Some(why), _) => format!("{content}, in use ({why})"),
         (None, Some(san)) => format!("{content}, {san}"),

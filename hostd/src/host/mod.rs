@@ -26,6 +26,7 @@ pub mod ntp;
 pub mod options;
 pub mod partitions;
 pub mod power;
+pub mod probe;
 pub(crate) mod programs;
 pub mod read_at;
 pub mod receiving;

@@ -149,10 +149,11 @@ impl SystemApi for Machine {
     }
 
     fn disks(&self) -> Vec<api::pools::HostDisk> {
-        let disks = crate::storage::driver::disks::list(&self.roots).into_iter();
-        disks
-            .map(|it| api::pools::HostDisk {
-                disk: super::inventory::disk(&it.block),
+        let disks = crate::storage::driver::disks::list(&self.roots);
+        let blocks: Vec<_> = disks.iter().map(|it| it.block.clone()).collect();
+        std::iter::zip(disks, super::content::Content::of_each(&blocks))
+            .map(|(it, content)| api::pools::HostDisk {
+                disk: inventory::disk(&it.block, &content),
                 id: it.id,
                 unusable: it.unusable,
             })

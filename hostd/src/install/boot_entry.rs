@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::host::content::BOOT_FILE;
 use crate::host::efivars::{self, GLOBAL};
 use crate::host::partitions::{Partition, TYPE_ESP, Table};
-use crate::host::{Roots, discover};
+use crate::host::{Roots, discover, probe};
 
 /// The entry's name in the firmware's boot menu.
 const LABEL: &str = "limiquantix";
@@ -80,6 +80,7 @@ fn entry_number(roots: &Roots, esp: Uuid, order: &[u16]) -> io::Result<u16> {
         }
     }
     stale
+        .filter(|_| probe::unresponsive(roots).is_empty())
         .or_else(|| (0..=u16::MAX).find(|number| !used.contains(number)))
         .ok_or_else(|| io::Error::other("all boot entry numbers are in use"))
 }

@@ -12,11 +12,11 @@ use std::path::Path;
 
 use super::fat::Fat;
 use super::iso::Iso;
-use crate::host::Roots;
-use crate::host::blocks::{self, Block};
+use crate::host::blocks::Block;
 use crate::host::content::BOOT_FILE;
 use crate::host::read_at::{Device, Pieces, ReadAt, Window};
 use crate::host::uki::Uki;
+use crate::host::{Roots, probe};
 
 /// The image inside the medium that firmware boots from.
 const EFI_IMAGE: &str = "efi.img";
@@ -74,7 +74,7 @@ pub enum MediumError {
 /// Finds the UKI of this version on any block device.
 pub fn find(roots: &Roots, version: &str) -> Result<Source, MediumError> {
     let mut others = Vec::new();
-    for block in blocks::all(roots) {
+    for block in probe::possible_media(roots) {
         for source in on(&block) {
             if source.version == version {
                 return Ok(source);
@@ -92,11 +92,8 @@ pub fn find(roots: &Roots, version: &str) -> Result<Source, MediumError> {
 }
 
 /// The UKIs on one device.
-fn on(block: &Block) -> Vec<Source> {
-    let disk = match &block.partition {
-        Some((_, disk)) => disk.clone(),
-        None => block.name.clone(),
-    };
+pub(super) fn on(block: &Block) -> Vec<Source> {
+    let disk = probe::disk_name(block);
     let mut found = Vec::new();
     for (pieces, place) in places(block) {
         let Ok(device) = Device::open(&block.path) else {

@@ -60,8 +60,7 @@ use crate::host::discover;
 pub use crate::host::fat;
 use crate::host::inventory;
 use crate::host::power::Power;
-use crate::host::read_at::Device;
-use crate::host::{Roots, text};
+use crate::host::{Roots, probe, text};
 use crate::report::chain;
 
 /// The boot loader, in the image.
@@ -428,26 +427,34 @@ impl Inner {
         {
             return Err(existing.refusal());
         }
-        choose(request, &candidates, &media)
-            .map(|chosen| chosen.block.clone())
-            .map_err(|refusal| ApiError::from(&refusal))
+        let chosen = choose(request, &candidates, &media).map_err(|it| ApiError::from(&it))?;
+        if origin == Origin::Seed
+            && chosen.block.serial != request.disk.trim()
+            && let Some(disk) = probe::unresponsive(&self.environment.roots).first()
+        {
+            return Err(ApiError::new(
+                ErrorCode::NotFound,
+                format!("{disk} does not respond, and may hold a finished install"),
+                "remove that disk, or give `disk` as a serial number",
+            ));
+        }
+        Ok(chosen.block.clone())
     }
 
     fn candidates(&self) -> Vec<Candidate> {
-        blocks::all(&self.environment.roots)
-            .into_iter()
-            .filter(Block::is_disk)
-            .map(|mut block| {
-                if let Err(error) = is_free(&block.path) {
-                    block.used_by.get_or_insert(error.to_string());
-                }
-                let content = match Device::open(&block.path) {
-                    Ok(device) => Content::of(&device, block.sector),
-                    Err(error) => Content::Unreadable(error.to_string()),
-                };
-                Candidate { block, content }
-            })
-            .collect()
+        let mut disks = blocks::all(&self.environment.roots);
+        disks.retain(Block::is_disk);
+        let contents = Content::of_each(&disks);
+        let candidate = |(mut block, content): (Block, Content)| {
+            // Even opening an unresponsive disk can block.
+            if !matches!(content, Content::Unreadable(_))
+                && let Err(error) = is_free(&block.path)
+            {
+                block.used_by.get_or_insert(error.to_string());
+            }
+            Candidate { block, content }
+        };
+        disks.into_iter().zip(contents).map(candidate).collect()
     }
 
     /// `lqx-` and the last six digits of the first NIC's MAC address.

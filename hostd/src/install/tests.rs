@@ -19,7 +19,7 @@ use super::fat::Fat;
 use super::*;
 use crate::host::content::{BOOT_FILE, starts};
 use crate::host::partitions::{DISK_LEN_MIN, MIB, TYPE_DATA, TYPE_ESP, TYPE_STATE, Table};
-use crate::host::read_at::{ReadAt, Window};
+use crate::host::read_at::{Device, ReadAt, Window};
 use crate::host::uki;
 
 const LOADER_BYTES: &[u8] = b"MZ this stands for systemd-boot";
