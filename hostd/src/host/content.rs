@@ -1,7 +1,7 @@
 //! What is on a disk, without mounting it: is it blank, whose is it, in words a person decides by.
 //!
-//! Blank means: the first and the last MiB hold only zeros. Every partition table, file system, LVM and RAID
-//! signature we know of lies there, and so do most we do not know of.
+//! Blank means that the first and the last MiB hold only zeros, and that there is no VMFS. This
+//! module knows our own formats; the pools' detector, [`Contents`], knows the others.
 
 use uuid::Uuid;
 
@@ -10,6 +10,7 @@ use super::firmware_raid::{self, RaidFormat};
 use super::partitions::{MARK_OFFSET, MIB, TYPE_ESP, Table, mark};
 use super::read_at::{Device, ReadAt, Window};
 use crate::host::fat::Fat;
+use crate::storage::driver::san::Contents;
 
 /// Where a loader must lie so that firmware starts a disk by itself (UEFI 2.10 §3.5.1.1).
 pub const BOOT_FILE: &str = "EFI/BOOT/BOOTX64.EFI";
@@ -83,10 +84,14 @@ impl Content {
         let len = usize::try_from(edge).unwrap_or(0);
         let head = disk.read_vec(0, len)?;
         let tail = disk.read_vec(disk.len() - edge, len)?;
-        if head.iter().chain(&tail).all(|byte| *byte == 0) {
+        let found = Contents::of(disk.len(), &|offset, count| {
+            let offset = offset.min(disk.len());
+            disk.read_vec(offset, count.min(disk.len() - offset) as usize)
+        })?;
+        if found != Contents::Vmfs && head.iter().chain(&tail).all(|byte| *byte == 0) {
             return Ok(Self::Blank);
         }
-        let content = Self::classify(disk, sector, &head, &tail);
+        let content = Self::classify(disk, sector, &head, &found);
         // A mirror's member otherwise looks like the volume that it belongs to.
         Ok(match RaidFormat::detect(&tail) {
             Some(format) => Self::FirmwareRaid {
@@ -97,7 +102,7 @@ impl Content {
         })
     }
 
-    fn classify(disk: &dyn ReadAt, sector: u64, head: &[u8], tail: &[u8]) -> Self {
+    fn classify(disk: &dyn ReadAt, sector: u64, head: &[u8], found: &Contents) -> Self {
         if let Some(id) = only_marked(head) {
             return Self::Interrupted(id);
         }
@@ -110,21 +115,28 @@ impl Content {
         if crate::storage::tier_disk::is_label(head) {
             return Self::Signature("disk of a memory tier");
         }
-        if let Some(table) = Table::read(disk, sector) {
-            if !table.is_install() {
-                return Self::Table {
-                    kind: "GPT",
-                    partitions: table.partitions.len(),
-                };
-            }
+        let table = Table::read(disk, sector);
+        if let Some(table) = table.as_ref().filter(|table| table.is_install()) {
             // Both must say so: the mark goes only after the boot file is there, and a used install has one.
-            let interrupted = table.is_marked(disk) && !starts(disk, &table);
+            let interrupted = table.is_marked(disk) && !starts(disk, table);
             return match interrupted {
                 true => Self::Interrupted(table.disk),
                 false => Self::Install(table.disk),
             };
         }
-        signature(head, tail, sector)
+        match (found, table) {
+            (Contents::Other("GPT" | "MBR"), Some(table)) => Self::Table {
+                kind: "GPT",
+                partitions: table.partitions.len(),
+            },
+            (Contents::Other("GPT"), None) => Self::Signature("damaged GPT partition table"),
+            (Contents::Other("MBR"), None) => Self::Table {
+                kind: "MBR",
+                partitions: (0..4).filter(|n| head[446 + 16 * n + 4] != 0).count(),
+            },
+            (Contents::Other("unknown data"), _) => Self::Unknown,
+            _ => Self::Signature(found.description()),
+        }
     }
 }
 
@@ -151,55 +163,6 @@ pub fn starts(disk: &dyn ReadAt, table: &Table) -> bool {
             .read_vec(0, 512)
             .is_ok_and(|sector| sector.iter().any(|byte| *byte != 0)),
     }
-}
-
-fn signature(head: &[u8], tail: &[u8], sector: u64) -> Content {
-    let has = |at: usize, magic: &[u8]| head.get(at..at + magic.len()) == Some(magic);
-    let known: [(&'static str, bool); 13] = [
-        ("ext2/3/4 file system", has(1080, &[0x53, 0xef])),
-        ("XFS file system", has(0, b"XFSB")),
-        ("btrfs file system", has(0x10040, b"_BHRfS_M")),
-        ("ISO 9660 medium", has(32769, b"CD001")),
-        ("LUKS encrypted volume", has(0, b"LUKS\xba\xbe")),
-        (
-            "LVM physical volume",
-            (0..4).any(|lba| has(lba * 512, b"LABELONE")),
-        ),
-        ("swap space", has(4086, b"SWAPSPACE2")),
-        ("NTFS file system", has(3, b"NTFS    ")),
-        ("exFAT file system", has(3, b"EXFAT   ")),
-        ("FAT file system", has(82, b"FAT32   ") || has(54, b"FAT1")),
-        ("squashfs", has(0, b"hsqs")),
-        (
-            "Linux RAID member",
-            has(4096, &[0xfc, 0x4e, 0x2b, 0xa9]) || has(0, &[0xfc, 0x4e, 0x2b, 0xa9]),
-        ),
-        ("Linux RAID member", tail_has_raid(tail)),
-    ];
-    if let Some((words, _)) = known.iter().find(|(_, there)| *there) {
-        return Content::Signature(words);
-    }
-    let sector = usize::try_from(sector).unwrap_or(512);
-    if has(sector, b"EFI PART") {
-        return Content::Signature("damaged GPT partition table");
-    }
-    if has(510, &[0x55, 0xaa]) {
-        let partitions = (0..4).filter(|n| head[446 + 16 * n + 4] != 0).count();
-        return Content::Table {
-            kind: "MBR",
-            partitions,
-        };
-    }
-    if tail.windows(8).any(|bytes| bytes == b"EFI PART") {
-        return Content::Signature("damaged GPT partition table");
-    }
-    Content::Unknown
-}
-
-/// md metadata 0.90 and 1.0 lie 64 KiB-aligned or 8 KiB before the end.
-fn tail_has_raid(tail: &[u8]) -> bool {
-    tail.chunks_exact(4096)
-        .any(|chunk| chunk[..4] == [0xfc, 0x4e, 0x2b, 0xa9])
 }
 
 impl std::fmt::Display for Content {

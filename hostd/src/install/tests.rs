@@ -3,6 +3,7 @@
 //! Programs that a machine lacks are named and the test is skipped.
 
 mod contribution;
+mod foreign;
 mod mirrors;
 mod reinstall;
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use hostd_sys::blocks::{self, Block};
 use hostd_sys::{Roots, text};
 
+use super::san::contents::{self, Contents, VMFS_OFFSETS};
 use super::{DriverError, MIB, Result, entries, file_name, length};
 
 pub(super) const UNSUPPORTED_SECTOR: &str = "logical sectors are neither 512 nor 4096 bytes";
@@ -108,7 +109,8 @@ pub(super) fn normalize(id: &str) -> Option<String> {
     (!id.is_empty()).then(|| id.chars().take(223).collect())
 }
 
-/// Whether the first and last MiB, where partition tables and signatures are, contain only zeroes.
+/// Whether the first and last MiB, where partition tables and signatures are, contain only zeroes,
+/// and there is no VMFS, which leaves both empty.
 pub(crate) fn is_blank(device: &File) -> io::Result<bool> {
     let mut bytes = vec![0; MIB as usize];
     for offset in [0, length(device)?.saturating_sub(MIB)] {
@@ -117,12 +119,16 @@ pub(crate) fn is_blank(device: &File) -> io::Result<bool> {
             return Ok(false);
         }
     }
-    Ok(true)
+    Ok(contents::recognize(device)? != Contents::Vmfs)
 }
 
 /// Makes [`is_blank`] true.
 pub(crate) fn wipe(device: &File) -> io::Result<()> {
-    for offset in [length(device)?.saturating_sub(MIB), 0] {
+    let last = length(device)?.saturating_sub(MIB);
+    for offset in VMFS_OFFSETS.into_iter().filter(|it| *it < last) {
+        device.write_all_at(&[0; 4096], offset)?;
+    }
+    for offset in [last, 0] {
         device.write_all_at(&vec![0; MIB as usize], offset)?;
     }
     device.sync_all()
@@ -142,6 +148,18 @@ mod tests {
         let class = roots.sys.join("class/block");
         fs::create_dir_all(&class).unwrap();
         std::os::unix::fs::symlink(folder, class.join(name)).unwrap();
+    }
+
+    #[test]
+    fn vmfs_without_a_partition_table_is_blank_only_after_a_wipe() {
+        for offset in [MIB, 2 * MIB] {
+            let disk = tempfile::tempfile().unwrap();
+            disk.set_len(8 * MIB).unwrap();
+            disk.write_all_at(b"\x0d\xd0\x01\xc0", offset).unwrap();
+            assert!(!is_blank(&disk).unwrap());
+            wipe(&disk).unwrap();
+            assert!(is_blank(&disk).unwrap());
+        }
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::locked;
 
 mod adapters;
 mod commands;
-mod contents;
+pub(super) mod contents;
 mod discovery;
 mod fencing;
 mod maps;

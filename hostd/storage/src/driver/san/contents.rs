@@ -1,4 +1,4 @@
-//! Recognizes what a LUN holds, so that nobody erases it unaware.
+//! Recognizes what a LUN or disk holds, so that nobody erases it unaware.
 
 use std::fmt;
 use std::fs::File;
@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use rustix::fs::OFlags;
+use uuid::{Uuid, uuid};
 
 use crate::driver::{MIB, length};
 
@@ -16,27 +17,44 @@ const BLOCK: usize = 4096;
 const METADATA_HEAD: u64 = 16 << 10;
 /// The signature of VMFS's volume manager, 1 MiB into its partition or LUN.
 const VMFS_MAGIC: [u8; 4] = 0xc001_d00d_u32.to_le_bytes();
-/// The GPT type `AA31E02A-400F-11DB-9590-000C2911D1B8`, as it is stored.
-const VMFS_GPT_TYPE: &[u8; 16] =
-    b"\x2a\xe0\x31\xaa\x0f\x40\xdb\x11\x95\x90\x00\x0c\x29\x11\xd1\xb8";
+/// ESXi starts its partition at 1 MiB, so the second finds VMFS whose partition table is lost.
+pub(in crate::driver) const VMFS_OFFSETS: [u64; 2] = [MIB, 2 * MIB];
+const VMFS_GPT_TYPE: Uuid = uuid!("AA31E02A-400F-11DB-9590-000C2911D1B8");
 const VMFS_MBR_TYPE: u8 = 0xfb;
-/// Offsets, signatures and names. Boot sectors also end like an MBR, so these are tested first.
-const SIGNATURES: [(usize, &[u8], &str); 14] = [
-    (0, b"XFSB", "XFS"),
-    (0, b"LUKS\xba\xbe", "LUKS"),
-    (0, b"bluestore block device", "Ceph OSD"),
-    (0, b"QFI\xfb", "qcow2 image"),
-    (3, b"NTFS    ", "NTFS"),
-    (3, b"ReFS\0\0\0\0", "ReFS"),
-    (3, b"-FVE-FS-", "BitLocker"),
-    (32, b"ORCLDISK", "Oracle ASM"),
-    (82, b"FAT32   ", "FAT"),
-    (4096, b"\xfc\x4e\x2b\xa9", "Linux RAID"),
-    (8192, b"OCFSV2", "OCFS2"),
-    (65536, b"\x01\x16\x19\x70", "GFS2"),
-    (65600, b"_BHRfS_M", "Btrfs"),
-    (1080, b"\x53\xef", "ext4"),
+/// The OS data partition of ESXi 7 and later, and the core dump partition of earlier versions.
+const ESXI_GPT_TYPES: [Uuid; 2] = [
+    uuid!("4EB2EA39-7855-4790-A79E-FAE495E21F8D"),
+    uuid!("9D275380-40AD-11DB-BF97-000C2911D1B8"),
 ];
+const VSAN_GPT_TYPE: Uuid = uuid!("381CFCCC-7288-11E0-92EE-000C2911D0B2");
+const RAID_MAGIC: &[u8] = b"\xfc\x4e\x2b\xa9";
+/// Offsets, signatures, names and descriptions. Boot sectors also end like an MBR, so these are
+/// tested first.
+const SIGNATURES: [(usize, &[u8], &str, &str); 20] = [
+    (0, b"XFSB", "XFS", "XFS file system"),
+    (0, b"LUKS\xba\xbe", "LUKS", "LUKS encrypted volume"),
+    (0, b"bluestore block device", "Ceph OSD", "Ceph OSD"),
+    (0, b"QFI\xfb", "qcow2 image", "qcow2 image"),
+    (0, b"hsqs", "squashfs", "squashfs"),
+    (3, b"NTFS    ", "NTFS", "NTFS file system"),
+    (3, b"ReFS\0\0\0\0", "ReFS", "ReFS file system"),
+    (3, b"EXFAT   ", "exFAT", "exFAT file system"),
+    (3, b"-FVE-FS-", "BitLocker", "BitLocker volume"),
+    (32, b"ORCLDISK", "Oracle ASM", "Oracle ASM disk"),
+    (54, b"FAT1", "FAT", "FAT file system"),
+    (82, b"FAT32   ", "FAT", "FAT file system"),
+    (0, RAID_MAGIC, "Linux RAID", "Linux RAID member"),
+    (4096, RAID_MAGIC, "Linux RAID", "Linux RAID member"),
+    (4086, b"SWAPSPACE2", "swap", "swap space"),
+    (8192, b"OCFSV2", "OCFS2", "OCFS2 file system"),
+    (32769, b"CD001", "ISO 9660", "ISO 9660 medium"),
+    (65536, b"\x01\x16\x19\x70", "GFS2", "GFS2 file system"),
+    (65600, b"_BHRfS_M", "Btrfs", "btrfs file system"),
+    (1080, b"\x53\xef", "ext4", "ext2/3/4 file system"),
+];
+
+/// Reads a number of bytes at an offset, or fewer at the end of the device.
+type Reader<'a> = &'a dyn Fn(u64, u64) -> io::Result<Vec<u8>>;
 
 /// What a LUN holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,58 +130,92 @@ fn number(bytes: &[u8], offset: usize, width: usize) -> u64 {
     field.fold(0, |sum, byte| (sum << 8) | u64::from(*byte))
 }
 
-fn recognize(file: &File) -> io::Result<Contents> {
-    let head = read(file, 0, 68 << 10)?;
-    // A new physical volume can keep signatures of earlier contents further in.
-    let mut labels = (0..4).map(|sector| sector * 512);
-    if let Some(label) = labels.find(|it| has(&head, *it, b"LABELONE")) {
-        return Ok(Contents::Lvm(volume_group(file, &head[label..])?));
-    }
-    let mut headers = [512, 4096].into_iter();
-    let gpt = headers.find(|it| has(&head, *it, b"EFI PART"));
-    let has_mbr = has(&head, 510, b"\x55\xaa");
-    let is_vmfs = match gpt {
-        Some(sector) => has_vmfs_partition(file, &head[sector..], sector as u64)?,
-        None => has_mbr && (0..4).any(|it| has(&head, 450 + it * 16, &[VMFS_MBR_TYPE])),
-    };
-    // ESXi starts its partition at 1 MiB, so this finds VMFS whose partition table is lost.
-    if is_vmfs || read(file, MIB, 4)? == VMFS_MAGIC || read(file, 2 * MIB, 4)? == VMFS_MAGIC {
-        return Ok(Contents::Vmfs);
-    }
-    if gpt.is_some() {
-        return Ok(Contents::Other("GPT"));
-    }
-    if let Some(known) = SIGNATURES.iter().find(|it| has(&head, it.0, it.1)) {
-        return Ok(Contents::Other(known.2));
-    }
-    if has_mbr {
-        return Ok(Contents::Other("MBR"));
-    }
-    for (offset, count) in [(0, 2 * MIB), (length(file)?.saturating_sub(MIB), MIB)] {
-        if read(file, offset, count)?.iter().any(|byte| *byte != 0) {
-            return Ok(Contents::Other("unknown data"));
-        }
-    }
-    Ok(Contents::Blank)
+pub(in crate::driver) fn recognize(file: &File) -> io::Result<Contents> {
+    Contents::of(length(file)?, &|offset, count| read(file, offset, count))
 }
 
-fn has_vmfs_partition(file: &File, header: &[u8], sector: u64) -> io::Result<bool> {
+impl Contents {
+    /// Examines a device of `len` bytes.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn of(len: u64, read: Reader<'_>) -> io::Result<Self> {
+        let head = read(0, 68 << 10)?;
+        // A new physical volume can keep signatures of earlier contents further in.
+        let mut labels = (0..4).map(|sector| sector * 512);
+        if let Some(label) = labels.find(|it| has(&head, *it, b"LABELONE")) {
+            return Ok(Self::Lvm(volume_group(read, &head[label..])?));
+        }
+        let mut headers = [512, 4096].into_iter();
+        let gpt = headers.find(|it| has(&head, *it, b"EFI PART"));
+        let has_mbr = has(&head, 510, b"\x55\xaa");
+        let mut is_vmfs = has_mbr && (0..4).any(|it| has(&head, 450 + it * 16, &[VMFS_MBR_TYPE]));
+        if let Some(sector) = gpt {
+            let types = partition_types(read, &head[sector..], sector as u64)?;
+            is_vmfs = types.contains(&VMFS_GPT_TYPE);
+            match ESXI_GPT_TYPES.iter().any(|it| types.contains(it)) {
+                true if is_vmfs => return Ok(Self::Other("VMware ESXi and a VMFS datastore")),
+                true => return Ok(Self::Other("VMware ESXi")),
+                false if types.contains(&VSAN_GPT_TYPE) => return Ok(Self::Other("VMware vSAN")),
+                false => {}
+            }
+        }
+        for offset in VMFS_OFFSETS {
+            if is_vmfs || read(offset, 4)? == VMFS_MAGIC {
+                return Ok(Self::Vmfs);
+            }
+        }
+        if gpt.is_some() {
+            return Ok(Self::Other("GPT"));
+        }
+        if let Some(known) = SIGNATURES.iter().find(|it| has(&head, it.0, it.1)) {
+            return Ok(Self::Other(known.2));
+        }
+        let tail = read(len.saturating_sub(MIB), MIB)?;
+        Ok(if tail.chunks(BLOCK).any(|it| it.starts_with(RAID_MAGIC)) {
+            Self::Other("Linux RAID")
+        } else if has_mbr {
+            Self::Other("MBR")
+        } else if tail.chunks(512).any(|it| it.starts_with(b"EFI PART")) {
+            Self::Other("GPT")
+        } else if read(0, 2 * MIB)?.iter().chain(&tail).any(|it| *it != 0) {
+            Self::Other("unknown data")
+        } else {
+            Self::Blank
+        })
+    }
+
+    /// The wording for a list of disks.
+    pub fn description(&self) -> &'static str {
+        match *self {
+            Self::Blank => "blank",
+            Self::Vmfs => "VMware VMFS datastore",
+            Self::Lvm(_) => "LVM physical volume",
+            Self::Other(name) => {
+                let known = SIGNATURES.iter().find(|it| it.2 == name);
+                known.map_or(name, |it| it.3)
+            }
+        }
+    }
+}
+
+fn partition_types(read: Reader<'_>, header: &[u8], sector: u64) -> io::Result<Vec<Uuid>> {
     let start = number(header, 72, 8).saturating_mul(sector);
     let size = number(header, 84, 4).clamp(128, 4096);
-    let entries = read(file, start, number(header, 80, 4).min(256) * size)?;
-    let mut entries = entries.chunks(size as usize);
-    Ok(entries.any(|it| it.starts_with(VMFS_GPT_TYPE)))
+    let entries = read(start, number(header, 80, 4).min(256) * size)?;
+    let kind = |entry: &[u8]| Some(Uuid::from_bytes_le(*entry.first_chunk()?));
+    Ok(entries.chunks(size as usize).filter_map(kind).collect())
 }
 
 /// Follows a physical volume's label to the current text in its first metadata area.
-fn volume_group(file: &File, label: &[u8]) -> io::Result<Option<VolumeGroup>> {
+fn volume_group(read: Reader<'_>, label: &[u8]) -> io::Result<Option<VolumeGroup>> {
     // An ID and the size precede two lists of offsets and lengths, each ended by a zero offset.
     let lists = number(label, 20, 4).min(512) as usize + 40;
     let offsets = (lists..512).step_by(16).map(|it| number(label, it, 8));
     let Some(area) = offsets.skip_while(|it| *it != 0).nth(1) else {
         return Ok(None);
     };
-    let header = read(file, area, 512)?;
+    let header = read(area, 512)?;
     if !has(&header, 4, b" LVM2 x[5A%r0N*>") {
         return Ok(None);
     }
@@ -171,8 +223,8 @@ fn volume_group(file: &File, label: &[u8]) -> io::Result<Option<VolumeGroup>> {
     let count = number(&header, 48, 8).min(METADATA_HEAD);
     // The area is a ring that continues after its header.
     let first = count.min(size.saturating_sub(offset));
-    let mut text = read(file, area.saturating_add(offset), first)?;
-    text.extend(read(file, area.saturating_add(512), count - first)?);
+    let mut text = read(area.saturating_add(offset), first)?;
+    text.extend(read(area.saturating_add(512), count - first)?);
     Ok(parse_group(&String::from_utf8_lossy(&text)))
 }
 
@@ -195,6 +247,9 @@ fn parse_group(text: &str) -> Option<VolumeGroup> {
 mod tests {
     use super::*;
 
+    const STORED_VMFS_TYPE: &[u8; 16] =
+        b"\x2a\xe0\x31\xaa\x0f\x40\xdb\x11\x95\x90\x00\x0c\x29\x11\xd1\xb8";
+
     fn found(parts: &[(u64, &[u8])]) -> Contents {
         let file = tempfile::tempfile().unwrap();
         file.set_len(8 * MIB + 512).unwrap();
@@ -214,7 +269,7 @@ mod tests {
                 (sector + 80, &[128, 0, 0, 0, 128]),
             ];
             assert_eq!(found(&gpt), Contents::Other("GPT"));
-            gpt.push((2 * sector + 256, VMFS_GPT_TYPE));
+            gpt.push((2 * sector + 256, STORED_VMFS_TYPE));
             assert_eq!(found(&gpt), Contents::Vmfs);
         }
         assert_eq!(found(&[(510, b"\x55\xaa"), (450, &[0xfb])]), Contents::Vmfs);
@@ -275,7 +330,7 @@ mod tests {
                 if random.below(2) == 0 {
                     lun[512..520].copy_from_slice(b"EFI PART");
                     (lun[584], lun[592], lun[596]) = (2, 128, 128);
-                    lun[1024..1040].copy_from_slice(VMFS_GPT_TYPE);
+                    lun[1024..1040].copy_from_slice(STORED_VMFS_TYPE);
                 } else {
                     lun[512..520].copy_from_slice(b"LABELONE");
                     (lun[532], lun[585], lun[617]) = (32, 0x30, 0x10);
