@@ -290,6 +290,8 @@ mod tests {
         let image = [7; 32];
         assert!(signer.passes_secure_boot(&image, &db, &other));
         assert!(!signer.passes_secure_boot(&image, &other, &[]));
+        assert!(signer.passes_secure_boot(&image, &image, &[]));
+        assert!(!signer.passes_secure_boot(&image, &image, &image));
         let (_, parsed) = x509_parser::parse_x509_certificate(signer.der()).unwrap();
         let hash = boot_trust::sha256(&[parsed.tbs_certificate.as_ref()]);
         for dbx in [&image[..], &db[..], &hash[..], signer.der()] {

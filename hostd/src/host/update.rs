@@ -242,9 +242,12 @@ pub(crate) fn verify(roots: &Roots, file: &Path) -> Result<Verified, UpdateError
 
 /// Refuses an image that Secure Boot would not start. An unreadable database blocks nothing,
 /// because the firmware makes the binding check.
-fn check_databases(roots: &Roots, image: &Verified) -> Result<(), UpdateError> {
+pub(crate) fn check_databases(roots: &Roots, image: &Verified) -> Result<(), UpdateError> {
     let db = efivars::read(roots, "db", SECURITY_DATABASE);
-    if db.as_ref().is_some_and(|db| !image.signer.issuer_is_in(db)) {
+    if let Some(db) = &db
+        && !image.signer.issuer_is_in(db)
+        && !boot_trust::pkcs7::contains(db, &image.digest)
+    {
         return Err(UpdateError::NotEnrolled);
     }
     let db = db.unwrap_or_default();
@@ -443,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revoked_image_is_refused() {
+    fn an_image_is_accepted_by_its_digest_unless_it_is_revoked() {
         let sys = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(sys.path().join("firmware/efi/efivars")).unwrap();
         let roots = Roots {
@@ -459,6 +462,10 @@ mod tests {
             digest: [7; 32],
         };
         check_databases(&roots, &image).unwrap();
+        for (digest, is_accepted) in [([8; 32], false), (image.digest, true)] {
+            efivars::write(&roots, "db", SECURITY_DATABASE, &digest).unwrap();
+            assert_eq!(check_databases(&roots, &image).is_ok(), is_accepted);
+        }
         efivars::write(&roots, "dbx", SECURITY_DATABASE, &image.digest).unwrap();
         let refused = check_databases(&roots, &image);
         assert!(matches!(refused, Err(UpdateError::Revoked)));

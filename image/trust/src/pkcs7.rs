@@ -82,9 +82,9 @@ impl Certificate {
     }
 
     /// Whether Secure Boot accepts an image with this signer and Authenticode digest: `db` holds
-    /// the signer or its issuer, and `dbx` names neither of them, nor the image.
+    /// the signer, its issuer or the digest, and `dbx` names none of them.
     pub fn passes_secure_boot(&self, image: &crate::Digest, db: &[u8], dbx: &[u8]) -> bool {
-        !self.anchors_in(db).is_empty() && !self.is_revoked(image, db, dbx)
+        (contains(db, image) || !self.anchors_in(db).is_empty()) && !self.is_revoked(image, db, dbx)
     }
 
     /// Whether `dbx` names the image, this signer or its issuer (UEFI, "Authorization Process").
@@ -201,7 +201,8 @@ pub(crate) fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     encoded
 }
 
-pub(crate) fn contains(haystack: &[u8], needle: &[u8]) -> bool {
+/// Whether `haystack`, such as a signature database, holds these bytes.
+pub fn contains(haystack: &[u8], needle: &[u8]) -> bool {
     haystack
         .windows(needle.len())
         .any(|window| window == needle)
