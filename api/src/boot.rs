@@ -51,8 +51,20 @@ pub struct HostBoot {
     pub data_encrypted: bool,
     /// PCRs that the TPM checks before it releases the state partition's key.
     pub sealed_pcrs: Vec<u32>,
+    /// Kernel settings of the next boot.
+    #[serde(default)]
+    pub kernel_settings: Vec<String>,
     /// Gaps in the host's boot security.
     pub warnings: Vec<String>,
+}
+
+/// Request to replace a host's kernel settings.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostKernelSettings {
+    /// Settings from the manual's list, such as `iommu=pt`.
+    pub settings: Vec<String>,
 }
 
 /// The key that unlocks a host's state partition and encrypted disks without the TPM.

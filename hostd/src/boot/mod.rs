@@ -35,12 +35,12 @@ use self::record::{Image, Record};
 use self::slots::{Esp, Slots};
 use self::trial::{Health, Probes};
 use self::vm_upgrades::VmUpgrades;
-use crate::host::Roots;
 use crate::host::discover::Install;
 use crate::host::read_at::Device;
 use crate::host::receiving::refusal;
 use crate::host::trust::Trust;
 use crate::host::update::{self, UpdateError};
+use crate::host::{Roots, kernel_settings};
 use crate::report::chain;
 use crate::storage::driver::dm_crypt::DiskKeys;
 use crate::storage::replicated::encryption::AdoptError;
@@ -97,6 +97,12 @@ pub trait BootApi: Send + Sync {
     /// Gives this host's keys to the locked pool disks that another installation's key opens.
     fn unlock_disks(&self, _key: &RecoveryKey, _level: u32) -> Result<(), ApiError> {
         Err(disk_keys::refusal(AdoptError::NoneLocked))
+    }
+
+    /// Replaces the kernel settings of the next boot.
+    fn set_kernel_settings(&self, _settings: &[String]) -> Result<(), ApiError> {
+        let (message, hint) = ("this host has no UEFI firmware", "use an installed host");
+        Err(ApiError::new(ErrorCode::NotInstalled, message, hint))
     }
 
     /// Lets the TPM unlock the next boot regardless of its measurements.
@@ -267,11 +273,15 @@ impl BootApi for Boot {
             state_encrypted: encryption::is_open(),
             data_encrypted: encryption::covers_data(),
             sealed_pcrs: sealed.iter().flatten().flatten().copied().collect(),
+            kernel_settings: kernel_settings::get(&self.roots),
             warnings: Vec::new(),
         };
         let mut warn = |text: &str| status.warnings.push(text.to_owned());
         if !trust.secure_boot {
             warn("Secure Boot is off: the firmware starts any image");
+        }
+        if status.kernel_settings.iter().any(|it| it == "iommu=pt") {
+            warn("iommu=pt lets the host's own devices access all memory");
         }
         if !status.state_encrypted && DiskKeys::of_host().has_disk_key() {
             warn("the key of this host's encrypted pool disks is readable from its system disk");
@@ -290,6 +300,10 @@ impl BootApi for Boot {
     fn previous_level(&self) -> u32 {
         let previous = lock(&self.observed).slots.previous.clone();
         Record::read(STATE.as_ref()).level_of(&previous.unwrap_or_default())
+    }
+
+    fn set_kernel_settings(&self, settings: &[String]) -> Result<(), ApiError> {
+        kernel_settings::set(&self.roots, settings)
     }
 
     fn inspect(&self, file: &Path) -> Result<UpdateImage, ApiError> {

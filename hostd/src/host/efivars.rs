@@ -6,6 +6,8 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+
 use super::Roots;
 
 const DIRECTORY: &str = "firmware/efi/efivars";
@@ -56,6 +58,12 @@ pub fn names(roots: &Roots, vendor: &str) -> io::Result<Vec<String>> {
 pub fn write(roots: &Roots, name: &str, vendor: &str, value: &[u8]) -> io::Result<()> {
     if read(roots, name, vendor).as_deref() == Some(value) {
         return Ok(());
+    }
+    // Linux makes the variables immutable that the UEFI specification does not define.
+    if let Ok(file) = File::open(path(roots, name, vendor))
+        && ioctl_getflags(&file).is_ok_and(|flags| flags.contains(IFlags::IMMUTABLE))
+    {
+        ioctl_setflags(&file, IFlags::empty())?;
     }
     // Each write(2) replaces the whole variable, so attributes and value go in one call.
     let bytes = [&PERSISTENT.to_le_bytes()[..], value].concat();

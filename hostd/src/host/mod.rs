@@ -16,6 +16,7 @@ pub mod filesystems;
 pub mod firmware_raid;
 pub mod inventory;
 pub(crate) mod kernel_log;
+pub(crate) mod kernel_settings;
 pub mod logs;
 mod luns;
 pub mod memory_tier;

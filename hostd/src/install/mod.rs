@@ -60,7 +60,7 @@ use crate::host::discover;
 pub use crate::host::fat;
 use crate::host::inventory;
 use crate::host::power::Power;
-use crate::host::{Roots, probe, text};
+use crate::host::{Roots, kernel_settings, probe, text};
 use crate::report::chain;
 
 /// The boot loader, in the image.
@@ -187,6 +187,10 @@ impl Installer {
     /// Installs from a seed and waits for completion. A finished install is booted instead,
     /// unless the seed's `erase` is its id.
     pub async fn unattended(&self, seed: Seed) -> Result<(), ApiError> {
+        if let Some(kernel) = &seed.kernel {
+            kernel_settings::set(&self.inner.environment.roots, &kernel.settings)
+                .inspect_err(|error| self.fail(error))?;
+        }
         let request = seed.into_request();
         if selector::is_selector(&request.disk) {
             // A disk that appears late could make the selector ambiguous.

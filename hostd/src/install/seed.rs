@@ -69,6 +69,9 @@ pub struct Seed {
     /// The use of the other disks.
     #[serde(default)]
     pub storage: SeedStorage,
+    /// Replaces the machine's kernel settings, even if nothing is installed.
+    #[serde(default)]
+    pub kernel: Option<api::boot::HostKernelSettings>,
 }
 
 /// `[storage]`.

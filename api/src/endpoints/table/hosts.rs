@@ -2,7 +2,7 @@
 
 use crate::affinity::ZoneSet;
 use crate::balancing::{Balancing, BalancingSet};
-use crate::boot::{HostBoot, HostDisksUnlock, HostRecoveryKey};
+use crate::boot::{HostBoot, HostDisksUnlock, HostKernelSettings, HostRecoveryKey};
 use crate::cluster_update::{ClusterUpdate, ClusterUpdatePlan, ClusterUpdateStart};
 use crate::endpoints::Query;
 use crate::failover::{HostLoss, Reserve, ReserveSet};
@@ -76,6 +76,8 @@ endpoints! {
     host_disks_unlock(host): hosts Post "/hosts/{host}/disks/unlock", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostDisksUnlock> => 200 Json<HostBoot> [secret];
     /// Lets a host's TPM unlock the next boot regardless of firmware and Secure Boot changes.
     host_tpm_suspend(host): hosts Post "/hosts/{host}/tpm/suspend", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
+    /// Replaces the kernel settings that a host applies from its next boot.
+    host_kernel_settings_set(host): hosts Put "/hosts/{host}/kernel-settings", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostKernelSettings> => 200 Json<HostBoot>;
     /// Reboots or powers off a host after asking its guests to shut down.
     host_power(host): hosts Post "/hosts/{host}/power", [ClusterAdmin on Cluster], NamedHost, Run, Json<PowerRequest> => 202 NoBody, FORCE_STOP;
     /// Predicts what would happen to a host's VMs if the host failed now.

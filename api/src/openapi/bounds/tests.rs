@@ -26,6 +26,7 @@ const BODY_LIMIT_ONLY: &[(&str, &str)] = &[
     ("BackupExportCreate", "consumer"),
     ("GuestExec", "args input"),
     ("GuestSshKeysUpdate", "add remove"),
+    ("HostKernelSettings", "settings"),
     ("HostOptions", "ntp_servers"),
     ("ImportSourceProbe", "url"),
     ("InstallRequest", "disk erase"),

@@ -1,11 +1,12 @@
 //! The `lqx host` commands for boot status, rollback and disk encryption.
 
-use api::boot::{HostBoot, HostDisksUnlock};
+use api::boot::{HostBoot, HostDisksUnlock, HostKernelSettings};
 use api::client::Client;
 use api::names::Ref;
 use api::users::Secret;
 use clap::Subcommand;
 
+use crate::args::CommaList;
 use crate::failure::Failure;
 use crate::output::{Details, Output, note, yes_no};
 use crate::terminal::RECOVERY_KEY;
@@ -40,6 +41,14 @@ pub(crate) enum Command {
         /// Read the key from standard input instead of LQX_RECOVERY_KEY or a prompt
         #[arg(long)]
         key_stdin: bool,
+    },
+    /// Replace the kernel settings that a host applies from its next boot
+    KernelSettings {
+        /// Host name or ID
+        host: Ref,
+        /// Settings such as iommu=pt; empty for none
+        #[arg(long, value_name = "SETTING,...")]
+        set: CommaList<String>,
     },
     /// Skip the TPM's boot checks once, before a firmware or Secure Boot change
     SuspendTpmChecks {
@@ -85,6 +94,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let text = "unlocked the disks that this key opens; continue with `lqx pool recover`";
             output.object(&status, text)
         }
+        Command::KernelSettings { host, set } => {
+            let mut request = HostKernelSettings::default();
+            request.settings = set.0;
+            let status = client.host_kernel_settings_set(&host, &request).await?;
+            output.object(&status, format!("reboot host {host} to apply the settings"))
+        }
         Command::SuspendTpmChecks { host } => {
             let status = client.host_tpm_suspend(&host).await?;
             output.object(
@@ -119,6 +134,7 @@ fn details(status: &HostBoot) -> Details {
         .add("State encrypted", yes_no(status.state_encrypted))
         .add("Data encrypted", yes_no(status.data_encrypted))
         .joined("Sealed to PCRs", &status.sealed_pcrs)
+        .each("Kernel setting", &status.kernel_settings)
         .each("Warning", &status.warnings);
     details
 }

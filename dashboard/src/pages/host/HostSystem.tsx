@@ -9,6 +9,7 @@ import { WarningList } from "~/components/notices";
 import { track } from "~/components/track";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
+import { KernelSettingsForm } from "~/forms/host-kernel-settings";
 import { MissingCopiesNotice, stopSafely } from "~/forms/host-stop";
 import { unlockDisksAction } from "~/forms/host-unlock-disks";
 import { activateAction } from "~/forms/host-update";
@@ -39,6 +40,11 @@ export function HostSystem({ host }: { host: Host }) {
               title="Versions"
               actions={
                 <>
+                  <ActionButton
+                    label="Kernel settings"
+                    operation="host_kernel_settings_set"
+                    dialog={<KernelSettingsForm host={host} boot={boot} />}
+                  />
                   <ActionButton {...rollbackAction(host, boot)} />
                   <ActionButton {...updateHostAction(host)} />
                   {boot.staged && boot.platform && !boot.reboot_reason && (
@@ -55,6 +61,7 @@ export function HostSystem({ host }: { host: Host }) {
                   "Needs a reboot": boot.reboot_reason && sentence(boot.reboot_reason),
                   "VMs to upgrade": boot.pending_vm_upgrades || undefined,
                   Previous: boot.previous ?? "None",
+                  "Kernel settings": boot.kernel_settings?.join(", ") || "None",
                   "Last rollback": boot.last_rollback,
                   "Trusted signing keys": boot.trusted_keys.length > 0 && (
                     <code>{boot.trusted_keys.join("\n")}</code>

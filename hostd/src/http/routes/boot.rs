@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::boot::{HostBoot, HostDisksUnlock};
+use api::boot::{HostBoot, HostDisksUnlock, HostKernelSettings};
 use api::system::PowerAction;
 use api::{ApiError, ErrorCode};
 use boot_trust::luks::RecoveryKey;
@@ -134,6 +134,16 @@ pub(super) async fn host_tpm_suspend(call: Call) -> Result<Reply, ApiError> {
     run(&call, |boot, _| boot.recovery_key()).await?;
     call.note(&host, "ok").await?;
     run(&call, |boot, _| boot.suspend_tpm_checks()).await?;
+    host_boot_get(call).await
+}
+
+pub(super) async fn host_kernel_settings_set(call: Call) -> Result<Reply, ApiError> {
+    let request: HostKernelSettings = call.body()?;
+    let host = here(&call)?;
+    let (boot, _) = boot_and_level(&call)?;
+    let done = spawn_blocking(move || boot.set_kernel_settings(&request.settings)).await;
+    done.map_err(|error| internal("could not store the kernel settings", &error))??;
+    call.note(&host, "ok").await?;
     host_boot_get(call).await
 }
 

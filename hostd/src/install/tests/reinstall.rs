@@ -132,3 +132,19 @@ fn a_host_whose_boot_disk_is_missing_does_not_enter_the_installer() {
     efivars::write(&machine.roots, "LoaderEntrySelected", LOADER, &entry).unwrap();
     assert!(matches!(discover(), Discovered::Rescue { .. }));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_seed_stores_allowed_kernel_settings_even_if_its_disk_is_missing() {
+    let machine = FakeMachine::new();
+    fs::create_dir_all(machine.roots.sys.join("firmware/efi/efivars")).unwrap();
+    for (setting, code) in [
+        ("iommu=pt", ErrorCode::NotFound),
+        ("lockdown=none", ErrorCode::Invalid),
+    ] {
+        let text = format!("[install]\ndisk = 'sda'\n[kernel]\nsettings = ['{setting}']");
+        let seed = Seed::parse(&text, "test").unwrap();
+        let error = machine.installer().unattended(seed).await.unwrap_err();
+        assert_eq!(error.code, code, "{error:?}");
+        assert_eq!(kernel_settings::get(&machine.roots), ["iommu=pt"]);
+    }
+}

@@ -2,6 +2,7 @@
 
 mod glob;
 mod index;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
@@ -25,6 +26,7 @@ pub(crate) const DIRECTORY: &str = "/lib/modules";
 pub(crate) struct Loader {
     index: Index,
     command_line: String,
+    settings: Vec<&'static str>,
     /// Modules that are loaded or were refused; not tried again.
     done: BTreeSet<String>,
     /// What devices said; each is looked up once.
@@ -49,6 +51,7 @@ impl Loader {
         Self {
             index,
             command_line,
+            settings: settings::selected(),
             done: BTreeSet::new(),
             seen: BTreeSet::new(),
             refused: Vec::new(),
@@ -72,6 +75,10 @@ impl Loader {
             if let Err(error) = mount::efi_variables() {
                 log(Log::Error, &format!("could not mount efivarfs: {error}"));
             }
+        }
+        self.settings = settings::selected();
+        if self.settings.contains(&"iommu=pt") {
+            settings::bypass_iommu();
         }
         // A driver brings devices of its own (a disk on a controller): again until nothing is new.
         while self.coldplug() {}
@@ -155,7 +162,8 @@ impl Loader {
                 if !self.done.insert(step.clone()) || is_blacklisted(&self.command_line, &step) {
                     continue;
                 }
-                match insert(&path, &parameters(&self.command_line, &step)) {
+                let line = format!("{} {}", self.command_line, self.settings.join(" "));
+                match insert(&path, &parameters(&line, &step)) {
                     Ok(()) => self.loaded.push(path),
                     // See `delete_loaded_files`.
                     Err(Errno::NOENT) if is_live(&step) => {}
