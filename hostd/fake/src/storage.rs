@@ -37,6 +37,7 @@ pub struct FakeVolumes {
     bases: Arc<Mutex<BTreeSet<ImageId>>>,
     pools: Arc<Mutex<BTreeSet<PoolId>>>,
     away: Arc<Mutex<Option<Fault>>>,
+    with_io: Arc<Mutex<Vec<VmId>>>,
     overlays: Arc<Mutex<BTreeSet<Overlay>>>,
     kept: Arc<Mutex<BTreeSet<(VmId, u32)>>>,
     copied: Arc<Mutex<BTreeMap<VolumeId, CopyPlan>>>,
@@ -90,6 +91,11 @@ impl FakeVolumes {
     /// From now on what is open stays so and nothing else can be opened, or all is back.
     pub fn away(&self, fault: Option<Fault>) {
         *lock(&self.away) = fault;
+    }
+
+    /// Sets the VMs whose I/O works while their pool is unavailable.
+    pub fn set_vms_with_io(&self, vms: Vec<VmId>) {
+        *lock(&self.with_io) = vms;
     }
 
     /// From now on copies are begun and do not end, or they do.
@@ -410,6 +416,10 @@ impl Pools for FakeVolumes {
     async fn ensure_pool(&self, plan: PoolPlan) -> Result<(), Fault> {
         lock(&self.pools).insert(plan.pool);
         lock(&self.away).clone().map_or(Ok(()), Err)
+    }
+
+    fn vms_with_io(&self, _: PoolId) -> Vec<VmId> {
+        lock(&self.with_io).clone()
     }
 
     async fn give_up_pool(&self, pool: PoolId) -> Result<(), Fault> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api::ids::{HostId, PoolId, TaskId};
+use api::ids::{HostId, PoolId, TaskId, VmId};
 use api::pools::{PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
 use futures_util::future::join_all;
@@ -150,6 +150,19 @@ fn lost_for_long(alone: &Alone, want: &WantedPool, is_here: bool, now: Instant) 
     false
 }
 
+/// Fails over the VMs of a lost pool, except the `working` ones. Older hosts move all or none.
+fn evacuation(state: &State, pool: PoolId, host: HostId, working: &[VmId]) -> Option<Command> {
+    let mut vms = state.stuck_on(host, pool);
+    vms.retain(|vm| !working.contains(vm));
+    if vms.is_empty() {
+        None
+    } else if working.is_empty() || !state.has(Feature::PartialPoolLoss) {
+        Some(Command::PoolLost { pool, host })
+    } else {
+        Some(Command::PoolLostFor { pool, host, vms })
+    }
+}
+
 impl<A, L, V, I, N> PoolReconciler<A, L, V, I, N>
 where
     A: Agreed,
@@ -195,9 +208,15 @@ where
                     self.agreed.report(Command::Storage { change }).await?;
                 }
                 let lost = lost_for_long(&self.alone, &want, outcome.is_ok(), Instant::now());
-                if lost && want.sorely_missed {
+                // Also before the pool counts as lost, so that the checks have a result by then.
+                let working = self.hands.volumes.vms_with_io(pool);
+                if lost
+                    && want.sorely_missed
+                    && let Some(command) =
+                        self.agreed.read(|it| evacuation(it, pool, host, &working))
+                {
                     warn!(%pool, "evacuating VMs: their pool is reachable from other hosts but not from this host");
-                    self.agreed.report(Command::PoolLost { pool, host }).await?;
+                    self.agreed.report(command).await?;
                 }
                 if let Some(report) = news(&want, outcome) {
                     match &report {

@@ -231,7 +231,10 @@ impl Step<'_> {
                 pools::observed(self, *pool, *host, report)
             }
             Command::VmLetGo { vm, host } => vms::lost::let_go(self, *vm, *host),
-            Command::PoolLost { pool, host } => vms::lost::pool_lost(self, *pool, *host),
+            Command::PoolLost { pool, host } => vms::lost::pool_lost(self, *pool, *host, None),
+            Command::PoolLostFor { pool, host, vms } => {
+                vms::lost::pool_lost(self, *pool, *host, Some(vms.as_slice()))
+            }
             Command::PoolMeasured { pool, status } => pools::luns::measured(self, *pool, status),
             Command::VmRegister { registration } => registration.apply(self),
             Command::PoolLunImport {

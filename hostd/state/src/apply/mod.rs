@@ -148,7 +148,9 @@ impl Step<'_> {
     fn own_record(&self, command: &Command) -> Option<AuditRecord> {
         let (action, host) = match command {
             Command::HostLost { host, .. } => ("host_lost", *host),
-            Command::PoolLost { host, .. } => ("pool_lost", *host),
+            Command::PoolLost { host, .. } | Command::PoolLostFor { host, .. } => {
+                ("pool_lost", *host)
+            }
             _ => return None,
         };
         if self.changes.is_empty() || !self.state.has(Feature::PoolFailover) {

@@ -177,6 +177,8 @@ features! {
     WholeSnapshots = 6,
     /// Clones heed their source as a group member, and restores ignore deleted volumes.
     CopyPlacement = 6,
+    /// A host that has lost a pool keeps the VMs whose I/O works.
+    PartialPoolLoss = 6,
 /// A recovery plan remembers its last successful test.
 PassedTests = 6,
 }

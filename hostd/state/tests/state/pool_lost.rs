@@ -119,3 +119,18 @@ fn who_is_lost_before_it_has_let_go_need_not_say_so() {
     world.ok(observed(WEB, 1, VmReport::Ended(VmExit::Stopped)));
     assert_eq!(world.vm(WEB).want(), Want::Up { generation: 2 });
 }
+
+#[test]
+fn a_partial_loss_moves_only_the_named_vms_that_need_the_pool() {
+    let mut world = cut_off();
+    for (vm, hosts) in [(DB, [HOST, HOST]), (WEB, [GAMMA, HOST])] {
+        world.ok(Command::PoolLostFor {
+            pool: NAS,
+            host: HOST,
+            vms: vec![vm],
+        });
+        assert_eq!([WEB, DB].map(|it| world.vm(it).host), hosts);
+    }
+    assert_eq!(world.vm(WEB).want(), Want::Nothing);
+    assert!(world.state.audit().any(|it| it.action == "pool_lost"));
+}

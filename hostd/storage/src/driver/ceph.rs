@@ -443,8 +443,14 @@ impl PoolDriver for Ceph {
     }
 
     fn attached(&self) -> Vec<Object> {
+        let devices = self.independent_devices().into_iter();
+        devices.map(|(object, _)| object).collect()
+    }
+
+    fn independent_devices(&self) -> Vec<(Object, PathBuf)> {
+        let object = |image: &str| Object::parse(image.strip_prefix(&self.prefix)?);
         mapping::all()
-            .filter_map(|it| Object::parse(it.image().strip_prefix(&self.prefix)?))
+            .filter_map(|it| Some((object(&it.image())?, it.device())))
             .collect()
     }
 

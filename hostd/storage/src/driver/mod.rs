@@ -260,6 +260,11 @@ pub trait PoolDriver: Send + Sync {
     fn attached(&self) -> Vec<Object> {
         Vec::new()
     }
+    /// The block devices of the attached objects, if they can work while the pool's probe fails and
+    /// refuse reads once this host is fenced. Does not contact the storage.
+    fn independent_devices(&self) -> Vec<(Object, PathBuf)> {
+        Vec::new()
+    }
     /// Unmounts and unmaps an object. Fails while a process has it open.
     fn detach(&self, _object: Object) -> Result<()> {
         Ok(())
@@ -461,7 +466,7 @@ impl From<DriverError> for Fault {
 mod tests;
 
 /// The length of a file or block device.
-fn length(mut file: &File) -> io::Result<u64> {
+pub(crate) fn length(mut file: &File) -> io::Result<u64> {
     file.seek(SeekFrom::End(0))
 }
 
@@ -474,7 +479,7 @@ fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
         .map(|entry| entry.path())
 }
 
-fn file_name(path: &Path) -> String {
+pub(crate) fn file_name(path: &Path) -> String {
     path.file_name()
         .unwrap_or_default()
         .to_string_lossy()

@@ -36,6 +36,7 @@ pub mod datastore;
 mod definitions;
 mod device_layers;
 mod holds;
+mod io_checks;
 mod keys;
 pub mod layout;
 mod listing;
@@ -66,6 +67,12 @@ pub trait Pools: Send + Sync + 'static {
     /// Takes the newest measurements of a block pool, if this host has made any since the last call.
     fn take_status(&self, _pool: PoolId) -> Option<PoolStatus> {
         None
+    }
+
+    /// The VMs whose I/O works although this host has reported their pool as unavailable. Does not
+    /// block: regular calls keep the checks running.
+    fn vms_with_io(&self, _pool: PoolId) -> Vec<VmId> {
+        Vec::new()
     }
 
     /// This host's paths to a pool's storage, if its driver manages them.
@@ -372,6 +379,10 @@ impl Pools for HostVolumes {
             lun.volume = lun.volume.map(|it| self.places.volume_of(it));
         }
         Some(status)
+    }
+
+    fn vms_with_io(&self, pool: PoolId) -> Vec<VmId> {
+        self.check_io(pool).unwrap_or_default()
     }
 
     fn paths(&self, pool: PoolId) -> Option<HostPaths> {

@@ -4,6 +4,7 @@ use super::*;
 
 use api::ids::PoolId;
 use api::pools::{PoolCreate, PoolKind, PoolPhase};
+use hostd::reconcile::{Hands, Reconcilers};
 use hostd::storage::error::LOCKED;
 use hostd::storage::shared::AWAY;
 use hostd::storage::{Overlay, Overlays};
@@ -214,4 +215,44 @@ async fn the_disks_in_a_pool_share_its_limits_as_they_come() {
     assert_eq!(rates().await, [Some(50); 2]);
     world.agreed.apply(limit(None));
     assert_eq!(rates().await, [None; 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_leaves_a_host_whose_probes_fail_only_when_its_io_fails_too() {
+    let (world, pool, _) = World::in_pool().await;
+    let (vm, agreed, volumes) = (world.vm, &world.agreed, &world.hands.volumes);
+    for host in ["beta", "gamma"].map(|it| world.joined(it)) {
+        let report = hostd_state::Report::Ready;
+        agreed.apply(Command::PoolObserved { pool, host, report });
+    }
+    let level = hostd_state::level::LEVEL;
+    agreed.apply(Command::LevelRaise { level });
+    let update = VmUpdate {
+        nics: Some(vec![]),
+        ..VmUpdate::default()
+    };
+    agreed.apply(Command::VmUpdate {
+        vm,
+        update,
+        macs: vec![],
+    });
+    world.start();
+    world.settle().await;
+    volumes.set_vms_with_io(vec![vm]);
+    volumes.away(Some(hostd::vms::fault(AWAY, "no answer", "wait")));
+    let hands = Hands {
+        launcher: world.hands.launcher.clone(),
+        volumes: volumes.clone(),
+        images: world.hands.images.clone(),
+        links: world.hands.links.clone(),
+    };
+    let reconcilers = Reconcilers::spawn(agreed, world.host, hands);
+    tokio::time::sleep(Duration::from_secs(120)).await;
+    assert_eq!(agreed.read(|it| it.stuck_on(world.host, pool)), [vm]);
+    assert_eq!(world.process(), Some((1, Phase::Running)));
+
+    volumes.set_vms_with_io(vec![VmId::mint()]);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_ne!(agreed.read(|it| it.vm(vm).unwrap().host), world.host);
+    reconcilers.shutdown().await;
 }

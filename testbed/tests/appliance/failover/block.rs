@@ -58,6 +58,39 @@ pub async fn ceph(trial: &mut Trial<'_>, server: &BlockServer) -> Result<()> {
     Ok(())
 }
 
+/// The VM's host first cannot log in to Ceph, and then also loses its connections to the OSD.
+#[test]
+#[ignore = "boots three hosts, and needs root"]
+fn ceph_fails_a_vm_over_only_when_its_io_stops() -> Result<()> {
+    const NO_LOGINS: &str = "add table inet lab; \
+        add chain inet lab out { type filter hook output priority 0; }; \
+        add rule inet lab out tcp dport 3300 tcp flags syn drop";
+    const NO_IO: &str = "add rule inet lab out tcp dport 6800-7300 drop";
+    let nft = |rules: &'static str| {
+        move |lab: &mut Lab, index: usize| -> Result<()> {
+            let agent = host(lab, index)?.agent()?;
+            agent.engine("/usr/sbin/nft", &[rules]).map(drop)
+        }
+    };
+    lab_test_within("ceph_working_io", secs(1800), async |lab| {
+        let server = BlockServer::ceph(lab).await?;
+        boot_cluster(lab).await?;
+        let mut trial = Trial::start(lab, Storage::Ceph(&server), false).await?;
+        let (home, before, api) = trial.home().await?;
+        nft(NO_LOGINS)(trial.lab, home)?;
+        eventually("the host's probe fails", secs(180), async || {
+            let condition = api.vm_get(VM).await?.condition;
+            Ok(condition.filter(|it| it.code == "pool_away"))
+        })
+        .await?;
+        // A host gives its VMs up after a minute.
+        tokio::time::sleep(secs(100)).await;
+        let now = api.vm_get(VM).await?;
+        ensure!(now.generation == before.generation, "{now:?}");
+        trial.moves(nft(NO_IO), nft("delete table inet lab")).await
+    })
+}
+
 #[test]
 #[ignore = "on request: `make testbed ONLY=multipath`"]
 fn iscsi_multipath_keeps_one_writer() -> Result<()> {

@@ -475,6 +475,12 @@ pub enum Command {
     },
     /// A host has not reached a pool for long, and others do: VMs that need it go there.
     PoolLost { pool: PoolId, host: HostId },
+    /// Like `PoolLost`, but only for these VMs: the I/O of the others still works.
+    PoolLostFor {
+        pool: PoolId,
+        host: HostId,
+        vms: Vec<VmId>,
+    },
     /// A host has measured a block pool.
     PoolMeasured {
         pool: PoolId,

@@ -183,6 +183,7 @@ impl Command {
             | Self::PoolCreate { .. }
             | Self::PoolObserved { .. }
             | Self::PoolLost { .. }
+            | Self::PoolLostFor { .. }
             | Self::PoolMeasured { .. }
             | Self::VmRegister { .. }
             | Self::PoolLunImport { .. }

@@ -297,11 +297,14 @@ pub(crate) fn pool_lost(
     step: &mut Step<'_>,
     pool: PoolId,
     host: HostId,
+    only: Option<&[VmId]>,
 ) -> Result<Outcome, Refused> {
     let from = step.state.host(host).map(|host| host.name.clone());
     let from = from.ok_or_else(|| Refused::not_found("host", host))?;
     let mut taken = Vec::new();
-    for id in failover::in_restart_order(step.state, step.state.stuck_on(host, pool)) {
+    let mut stuck = step.state.stuck_on(host, pool);
+    stuck.retain(|vm| only.is_none_or(|only| only.contains(vm)));
+    for id in failover::in_restart_order(step.state, stuck) {
         let mut vm = life::get(step, id)?;
         let name = step.state.pool(pool).map(|pool| pool.name.clone());
         // Those before it may have taken the last room.
