@@ -256,6 +256,8 @@ pub(crate) struct BlockPool {
     listing: Mutex<BTreeSet<Object>>,
     busy: Mutex<BTreeMap<Object, Weak<AsyncMutex<()>>>>,
     long_jobs: Semaphore,
+    /// The task for which [`Self::work_once`] has last succeeded.
+    finished: Arc<Mutex<BTreeMap<Object, TaskId>>>,
 }
 
 impl BlockPool {
@@ -275,6 +277,7 @@ impl BlockPool {
             listing: Mutex::default(),
             busy: Mutex::default(),
             long_jobs: Semaphore::new(LONG_JOBS_MAX),
+            finished: Arc::default(),
         }
     }
 
@@ -349,6 +352,25 @@ impl BlockPool {
         let result = self.run(object, work).await;
         locked(&self.listing).remove(&object);
         result
+    }
+
+    /// Runs a task's job unless it has already succeeded. If the pool becomes unavailable, the call
+    /// fails but the job continues, and a repeated call waits for it.
+    pub(super) async fn work_once(
+        &self,
+        object: Object,
+        task: TaskId,
+        work: impl FnOnce(&dyn PoolDriver) -> driver::Result<()> + Send + 'static,
+    ) -> Result<(), Fault> {
+        let finished = self.finished.clone();
+        let job = self.work(object, move |driver| {
+            if locked(&finished).get(&object) != Some(&task) {
+                work(driver)?;
+                locked(&finished).insert(object, task);
+            }
+            Ok(())
+        });
+        self.while_healthy(Duration::MAX, job).await
     }
 
     /// Runs a short call. After a timeout the call continues, and later calls queue behind it.
@@ -762,6 +784,33 @@ mod tests {
             let _finished = pool.next_probe.lock().await;
             let found = pool.health.borrow().clone().err().map(|it| it.cause);
             assert_eq!(found.as_deref(), cause, "{plan:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_job_that_outlasts_a_failed_probe_is_not_repeated_for_its_task() {
+        let data = tempfile::tempdir().unwrap();
+        let pool = BlockPool::healthy(Arc::new(open(data.path())), mounted(data.path()));
+        let (object, task) = (Object::Volume(VolumeId::mint()), TaskId::mint());
+        let (release, blocked) = std::sync::mpsc::channel::<()>();
+        let (started, has_started) = oneshot::channel();
+        let call = pool.work_once(object, task, move |_| {
+            started.send(()).unwrap();
+            blocked.recv().unwrap();
+            Ok(())
+        });
+        let outage = async {
+            has_started.await.unwrap();
+            pool.health.send_modify(|health| *health = Err(hung()));
+        };
+        assert_eq!(tokio::join!(call, outage).0.unwrap_err().code, AWAY);
+
+        pool.health.send_modify(|health| *health = Ok(()));
+        release.send(()).unwrap();
+        let next = TaskId::mint();
+        for (task, runs) in [(task, false), (next, true), (next, true)] {
+            let call = pool.work_once(object, task, |_| Err(DriverError::Fenced));
+            assert_eq!(call.await.is_err(), runs);
         }
     }
 

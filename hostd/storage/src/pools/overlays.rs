@@ -2,17 +2,27 @@
 
 use std::fs::File;
 
-use api::ids::{VmId, VolumeId};
-use hostd_state::Fault;
+use api::ids::{TaskId, VmId, VolumeId};
 use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::{Fault, State};
 use tracing::warn;
 
-use super::pool::Wait;
+use super::pool::{Pool, Wait};
 use super::{HostVolumes, Store, layout, on};
-use crate::driver::{DriverError, Snapshot};
+use crate::driver::{DriverError, Object, Snapshot};
 use crate::file::shared::AWAY;
 use crate::vm_state::Need;
 use crate::{Overlay, Overlays};
+
+/// The task that is reverting a volume to this snapshot. No guest writes until it has ended.
+fn reverting_task(state: &State, snapshot: Snapshot) -> Option<TaskId> {
+    let vms = state
+        .vms()
+        .filter(|vm| vm.snapshots.include(snapshot.volume));
+    vms.filter_map(|vm| vm.snapshots.work.as_ref())
+        .find(|work| work.act == SnapshotAct::Revert && work.number == snapshot.number)
+        .map(|work| work.task)
+}
 
 impl Overlays for HostVolumes {
     async fn overlays(&self) -> Result<Vec<Overlay>, Fault> {
@@ -108,11 +118,17 @@ impl Overlays for HostVolumes {
     }
 
     async fn native_snapshot(&self, act: SnapshotAct, snapshot: Snapshot) -> Result<(), Fault> {
+        let task = self.places.query(|state| reverting_task(state, snapshot));
         let volume = self.stored(snapshot.volume);
         let snapshot = Snapshot { volume, ..snapshot };
         let pool = self.pool_of(snapshot.volume)?;
         if pool.has_chains() {
             return Err(DriverError::Unsupported("native snapshots").into());
+        }
+        if let (SnapshotAct::Revert, Pool::Devices(pool), Some(task)) = (act, &pool, task) {
+            let revert =
+                pool.work_once(Object::Volume(volume), task, move |it| it.revert(snapshot));
+            return revert.await;
         }
         let wait = match act {
             SnapshotAct::Take | SnapshotAct::Delete => Wait::Moderately,

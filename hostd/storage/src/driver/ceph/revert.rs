@@ -18,8 +18,10 @@ use super::Ceph;
 use crate::driver::{Access, DriverError, MIB, Object, Result, length};
 use crate::file::open_locked;
 
-/// The unit of comparison: Ceph's default object size.
+/// The unit of reading: Ceph's default object size.
 pub(super) const CHUNK: u64 = 4 * MIB;
+/// The unit of writing. The page cache merges adjacent blocks.
+const BLOCK: usize = 4096;
 
 /// An entry in the output of `rbd diff`.
 #[derive(Deserialize)]
@@ -41,7 +43,9 @@ impl Ceph {
             }
             chunks => chunks?,
         };
-        Ok(restore(&source, &head, &chunks)?)
+        let written_bytes = restore(&source, &head, &chunks)?;
+        tracing::info!(image, snapshot, written_bytes, "reverted an image");
+        Ok(())
     }
 
     /// At least the chunks in which the image differs from the snapshot.
@@ -69,8 +73,9 @@ pub(super) fn chunks_of(diff: &str) -> serde_json::Result<impl Iterator<Item = u
 }
 
 /// Durably makes these chunks of `head` equal to those of `source`. If `head` has grown since,
-/// its additional space becomes zeroes.
-fn restore(source: &File, head: &File, chunks: &BTreeSet<u64>) -> io::Result<()> {
+/// its additional space becomes zeroes. Returns the number of bytes written.
+fn restore(source: &File, head: &File, chunks: &BTreeSet<u64>) -> io::Result<usize> {
+    let mut written = 0;
     let (size, source_size) = (length(head)?, length(source)?);
     let (mut wanted, mut found) = (vec![0; CHUNK as usize], vec![0; CHUNK as usize]);
     for offset in chunks.range(..size.div_ceil(CHUNK)).map(|it| it * CHUNK) {
@@ -83,15 +88,20 @@ fn restore(source: &File, head: &File, chunks: &BTreeSet<u64>) -> io::Result<()>
         if wanted == found {
             continue;
         }
-        found.fill(0);
-        if wanted == found {
+        if wanted.chunks(BLOCK).all(|it| [0; BLOCK].starts_with(it)) {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             fallocate(head, mode, offset, len)?;
-        } else {
-            head.write_all_at(wanted, offset)?;
+            continue;
+        }
+        for (index, (wanted, found)) in wanted.chunks(BLOCK).zip(found.chunks(BLOCK)).enumerate() {
+            if wanted != found {
+                head.write_all_at(wanted, offset + (index * BLOCK) as u64)?;
+                written += wanted.len();
+            }
         }
     }
-    head.sync_all()
+    head.sync_all()?;
+    Ok(written)
 }
 
 #[cfg(test)]
@@ -99,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_chunk_that_an_extent_touches_is_restored() {
+    fn every_touched_chunk_is_restored_by_writing_the_blocks_that_differ() {
         let size = 3 * CHUNK + MIB;
         let [source, head] = [(); 2].map(|()| tempfile::tempfile().unwrap());
         source.set_len(size).unwrap();
@@ -112,7 +122,7 @@ mod tests {
         let chunks = chunks_of(diff).unwrap().collect();
         assert_eq!(chunks, BTreeSet::from([0, 1, 3, 4]));
 
-        restore(&source, &head, &chunks).unwrap();
+        assert_eq!(restore(&source, &head, &chunks).unwrap(), 2 * BLOCK);
         let [source, head] = [source, head].map(|mut file| {
             io::Seek::rewind(&mut file).unwrap();
             io::read_to_string(file).unwrap()
