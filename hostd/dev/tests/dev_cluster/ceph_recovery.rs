@@ -5,9 +5,11 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
+use api::pools::PoolPhase;
 use api::survey::{Finding, FindingKind};
 use hostd_dev::DevCluster;
 use serde_json::{Value, from_value, json};
@@ -118,6 +120,37 @@ async fn a_restored_and_a_new_cluster_keep_what_ceph_holds() -> Result<()> {
     send(&other, &format!("volume_delete {id}"), Value::Null).await?;
     assert!(!definitions()?.contains(id));
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs Ceph for about a minute"]
+async fn an_idle_host_starts_no_program_and_still_notices_a_revoked_key() -> Result<()> {
+    if !rustix::process::geteuid().is_root() || !Path::new("/usr/bin/ceph-osd").exists() {
+        println!("SKIP: needs root and the packages of Ceph");
+        return Ok(());
+    }
+    let ceph = Ceph::start()?;
+    let (_cluster, api) = ceph.start_cluster("idle").await?;
+    let spec = ceph.pool_spec()?;
+    retry(async || send(&api, "pool_create", spec.clone()).await).await?;
+    // The daemon runs in this process, whose `cminflt` grows with every child that exits.
+    let faults_of_children = || -> Result<u64> {
+        let stat = fs::read_to_string("/proc/self/stat")?;
+        Ok(stat.split(' ').nth(10).context("no cminflt")?.parse()?)
+    };
+    let before = faults_of_children()?;
+    // Longer than the longest pause between two probes.
+    tokio::time::sleep(Duration::from_secs(36)).await;
+    assert_eq!(api.pool_get("rbd").await?.phase, PoolPhase::Ready);
+    assert_eq!(faults_of_children()?, before);
+
+    ceph.run("ceph auth rm client.lqx")?;
+    retry(async || {
+        let pool = format!("{:?}", api.pool_get("rbd").await?);
+        ensure!(pool.contains("Ceph rejected the key"), "{pool}");
+        Ok(())
+    })
+    .await
 }
 
 /// Calls an endpoint with its path parameters, and waits for its task.

@@ -27,11 +27,13 @@ use crate::locked;
 use crate::{CopyPlan, Progress};
 
 mod allocation;
+pub(crate) mod client;
 mod connection;
 mod definitions;
 mod errors;
 pub(crate) mod incomplete;
 mod mapping;
+mod queries;
 mod revert;
 
 use connection::Connection;
@@ -46,20 +48,6 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(120);
 /// The kernel maps at most 16 ancestors, so deeper clones are flattened.
 const CLONE_DEPTH_MAX: u32 = 8;
 const DEPTH_KEY: &str = "lqx.depth";
-/// Sends one command to the monitors, which `rbd` cannot do.
-const MON_COMMAND: &str = "
-import sys
-sys.path.append('/usr/lib/python3/dist-packages')
-import rados
-try:
-    with rados.Rados(conffile=sys.argv[1], rados_id=sys.argv[2]) as cluster:
-        status, output, message = cluster.mon_command(sys.argv[3], b'')
-except rados.OSError as error:
-    status, output, message = error.errno or 5, b'', str(error)
-sys.stdout.buffer.write(output)
-sys.stderr.write(message)
-sys.exit(abs(status))
-";
 
 pub(super) struct Ceph {
     host: HostId,
@@ -73,6 +61,8 @@ pub(super) struct Ceph {
     config: String,
     /// What that file was written from.
     connection: Mutex<Option<Arc<Connection>>>,
+    /// Serves the [`queries`].
+    client: Mutex<Option<client::Client>>,
     /// The volumes that had a marker image in the last listing.
     marked: Mutex<Vec<VolumeId>>,
 }
@@ -93,6 +83,7 @@ impl Ceph {
             prefix: format!("lqx-{}-", pool.0.simple()),
             config: format!("/run/lqx/ceph/{pool}.conf"),
             connection: Mutex::default(),
+            client: Mutex::default(),
             marked: Mutex::default(),
         }
     }
@@ -163,18 +154,9 @@ impl Ceph {
         self.rbd_within(Duration::MAX, &format!("{line} --no-progress"))
     }
 
+    /// Uses a client of its own, so that a fence never waits behind a probe.
     fn mon_command(&self, command: &Value) -> Result<String> {
-        let connection = self.connection()?;
-        let arguments = [
-            "-I",
-            "-S",
-            "-c",
-            MON_COMMAND,
-            &self.config,
-            &connection.settings.user,
-            &command.to_string(),
-        ];
-        program::run("python3", &arguments, QUICK).map_err(|error| self.explain(&connection, error))
+        self.query(&mut None, "mon", &command.to_string())
     }
 
     fn images(&self) -> Result<Vec<String>> {
@@ -270,6 +252,7 @@ impl PoolDriver for Ceph {
         self.attached()
             .into_iter()
             .try_for_each(|object| self.release(object))?;
+        *locked(&self.client) = None;
         *locked(&self.connection) = None;
         match fs::remove_file(&self.config) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
@@ -278,13 +261,13 @@ impl PoolDriver for Ceph {
     }
 
     fn status(&self) -> Result<PoolStatus> {
-        let report: Value =
-            serde_json::from_str(&self.mon_command(&json!({"prefix": "df", "format": "json"}))?)?;
-        Ok(capacity(&report, &self.settings()?))
+        let df = json!({"prefix": "df", "format": "json"}).to_string();
+        let report = self.query(&mut locked(&self.client), "mon", &df)?;
+        Ok(capacity(&serde_json::from_str(&report)?, &self.settings()?))
     }
 
     fn list(&self) -> Result<Vec<Object>> {
-        let images = self.images()?;
+        let images = self.query_images()?;
         self.note_markers(&images);
         Ok(images
             .iter()
@@ -293,7 +276,7 @@ impl PoolDriver for Ceph {
     }
 
     fn list_all(&self) -> Result<Vec<Object>> {
-        let images = self.images()?;
+        let images = self.query_images()?;
         Ok(images.iter().filter_map(|it| self.object_of(it)).collect())
     }
 

@@ -20,7 +20,7 @@ impl Ceph {
 
 impl Definitions for Ceph {
     fn read_definitions(&self) -> Result<Reader<'_>> {
-        let all = match self.metadata(&self.definitions_image()) {
+        let all = match self.query_metadata(&self.definitions_image()) {
             Err(DriverError::Program { status: ENOENT, .. }) => BTreeMap::new(),
             all => all?,
         };

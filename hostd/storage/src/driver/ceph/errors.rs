@@ -19,7 +19,7 @@ impl Ceph {
         };
         // Ceph quotes a key that it cannot decode.
         let has_key = !connection.key().is_empty() && message.contains(connection.key());
-        if has_key || matches!(status, 1 | 13) && !message.contains("Traceback") {
+        if has_key || matches!(status, 1 | 13) {
             return self.denied(connection);
         }
         match status {
