@@ -50,7 +50,7 @@ pub use self::repository::{Repository, RepositoryKey};
 pub use self::restore::SnapshotReader;
 pub use self::restore::blocks::BlockReader;
 pub use self::retention::Retention;
-pub use self::server::{RepositoryServer, ServerLimits};
+pub use self::server::{RepositoryServer, ServerLimits, Space};
 pub use self::snapshot::{BackupStats, FileInfo, Listing, SnapshotId, SnapshotInfo};
 pub use self::store::{AddressCheck, RemoteConfig, Retry, S3Config, Target};
 

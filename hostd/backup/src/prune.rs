@@ -6,11 +6,12 @@
 use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use crate::error::tolerate_damage;
 use crate::id::Id;
-use crate::index::{BlobKind, Entry, Index, IndexFile};
+use crate::index::{BlobKind, Entry, Index, IndexFile, Pack};
 use crate::lock::Lock;
 use crate::pack::{INDEX_FILE_BLOBS, Packer};
 use crate::snapshot::system_time;
@@ -45,8 +46,8 @@ impl Repository {
         self.prune_with_reserve(None, progress)
     }
 
-    /// Like [`Self::prune`], but keeps what another site has sent since `time`, so that its
-    /// interrupted backups can resume.
+    /// Like [`Self::prune`], but keeps what another site has sent since `time` for backups that it
+    /// has not finished, so that they can resume.
     pub fn prune_before(&self, time: SystemTime, progress: &Progress) -> Result<PruneReport> {
         self.prune_with_reserve(Some(time), progress)
     }
@@ -83,15 +84,16 @@ impl Repository {
             index: &index,
             progress,
         };
-        let kept = prune.kept_entries()?;
+        let used = prune.used_entries()?;
+        let kept = prune.kept_entries(&used)?;
+        let resumable = prune.resumable_packs(cutoff, used)?;
         let mut used_bytes = vec![None::<u64>; index.packs.len()];
         for entry in &kept {
             *used_bytes[entry.pack as usize].get_or_insert(0) += u64::from(entry.blob.length);
         }
         let (mut unused, mut wasteful) = (HashSet::new(), HashSet::new());
         for (pack, used) in index.packs.iter().zip(used_bytes) {
-            let times = pack.received.map(system_time).zip(cutoff);
-            if pack.is_sound && times.is_some_and(|(received, cutoff)| received >= cutoff) {
+            if resumable.contains(&pack.id) {
                 continue;
             }
             let size = pack.stored_bytes.unwrap_or(0);
@@ -186,10 +188,44 @@ impl<'a> Prune<'a> {
         Ok(used)
     }
 
+    /// The packs that have arrived since `cutoff` for unfinished backups. A backup ends with its
+    /// tree, so these are the packs whose data is mostly in no tree, not even in a forgotten one.
+    /// `listed` flags the blobs of the existing snapshots.
+    fn resumable_packs(
+        &self,
+        cutoff: Option<SystemTime>,
+        listed: Vec<AtomicBool>,
+    ) -> Result<HashSet<Id>> {
+        let index = self.index;
+        let is_recent = |pack: &Pack| {
+            let times = pack.received.map(system_time).zip(cutoff);
+            pack.is_sound && times.is_some_and(|(received, cutoff)| received >= cutoff)
+        };
+        let recent = || index.entries.iter().filter(|it| is_recent(index.pack(it)));
+        let mut trees = Vec::from_iter(recent().filter(|it| it.blob.kind == BlobKind::Tree));
+        trees.sort_by_key(|it| index.pack(it).received);
+        // The link may have failed between the last tree and its snapshot.
+        trees.pop();
+        for tree in trees {
+            self.progress.check()?;
+            // The data of a damaged tree is only kept for longer.
+            tolerate_damage(self.repository.mark_used(index, tree.blob.id, &listed))?.ok();
+        }
+        let mut unlisted_bytes = vec![0_u64; index.packs.len()];
+        for Entry { blob, pack } in recent() {
+            if !listed[index.find(blob.kind, &blob.id).start].load(Relaxed) {
+                unlisted_bytes[*pack as usize] += u64::from(blob.length);
+            }
+        }
+        let packs = index.packs.iter().zip(unlisted_bytes);
+        let packs = packs.filter(|(pack, bytes)| *bytes > pack.stored_bytes.unwrap_or(0) / 2);
+        Ok(packs.map(|(pack, _)| pack.id).collect())
+    }
+
     /// The copies to keep of all blobs that snapshots need.
-    fn kept_entries(&self) -> Result<Vec<&'a Entry>> {
+    fn kept_entries(&self, used: &[AtomicBool]) -> Result<Vec<&'a Entry>> {
         let (repository, index) = (self.repository, self.index);
-        let used = self.used_entries()?.into_iter().map(AtomicBool::into_inner);
+        let used = used.iter().map(|it| it.load(Relaxed));
         let (mut kept, mut duplicated) = (Vec::new(), Vec::new());
         for (entry, _) in index.entries.iter().zip(used).filter(|it| it.1) {
             match &index.entries[index.find(entry.blob.kind, &entry.blob.id)] {

@@ -112,3 +112,20 @@ fn a_project_is_replicated_at_a_limited_rate_to_a_backup_target_and_a_shared_poo
         );
     }
 }
+
+#[test]
+fn a_site_receives_more_than_its_quota_because_growth_starts_prunes() {
+    let Sites { main, dr } = &Sites::start(1, 1);
+    main.ok("vm create web --memory 64M --disk-size 2M --start");
+    pair(main, dr, "--quota 20M --lock-hours 0");
+    main.ok("site protect dr --vm web --rpo 5m --keep 1");
+    // The first deletion is always followed by a prune.
+    for _ in 0..14 {
+        main.guest("web").write(0, 0, 2 * MIB);
+        main.ok("site sync dr");
+        dr.wait_for_standby("web");
+    }
+    let last = main.guest("web").read(0, 2 * MIB);
+    dr.recovery("failover main --yes");
+    assert!(dr.guest("web").read(0, 2 * MIB) == last);
+}

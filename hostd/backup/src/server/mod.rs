@@ -12,6 +12,7 @@ use std::sync::Mutex;
 
 use bytes::Bytes;
 
+pub use self::usage::Space;
 use self::usage::Usage;
 use crate::id::Id;
 use crate::lock::{LockFile, Role};
@@ -60,6 +61,19 @@ impl RepositoryServer {
             repository,
             decoding: Mutex::default(),
         }
+    }
+
+    /// The repository's size, as far as this server has seen it.
+    pub fn space(&self) -> Result<Space> {
+        locked(&self.usage).space()
+    }
+
+    /// Whether an upload to `name` completes a backup.
+    pub fn is_snapshot(name: &str) -> bool {
+        matches!(
+            Resource::parse(name),
+            Some(Resource::File(Kind::Snapshot, _))
+        )
     }
 
     /// The largest request body that [`Self::handle`] accepts for `name`.

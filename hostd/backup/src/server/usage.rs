@@ -29,6 +29,26 @@ const FILE_BYTES_MIN: u64 = 4096;
 /// that tiny or repeated entries cannot fill it.
 const FREE_ENTRIES: usize = 1 << 20;
 const BYTES_PER_ENTRY_MIN: u64 = 16 << 10;
+/// Less growth than this can wait for the daily prune, if there is space.
+const GROWTH_BYTES_MIN: u64 = 16 << 30;
+
+/// The size of a served repository.
+#[derive(Debug, Clone, Copy)]
+pub struct Space {
+    /// The stored bytes.
+    pub used_bytes: u64,
+    /// What can be added until the quota, the storage or the index is full.
+    pub free_bytes: u64,
+}
+
+impl Space {
+    /// Whether the repository has doubled, or taken half of its free space, since it had
+    /// `pruned_bytes`.
+    pub fn needs_prune(self, pruned_bytes: u64) -> bool {
+        let growth = self.used_bytes.saturating_sub(pruned_bytes);
+        growth > pruned_bytes.max(GROWTH_BYTES_MIN) || growth > self.free_bytes
+    }
+}
 
 pub(super) struct Usage {
     repository: Repository,
@@ -88,17 +108,29 @@ impl Usage {
     pub(super) fn charge(&mut self, length: usize) -> Result<()> {
         self.recount_if_due()?;
         let bytes = FILE_BYTES_MIN.max(length as u64);
-        let total = self.bytes.saturating_add(bytes);
-        let free = self.repository.store.free_bytes()?;
-        if self.files >= FILES_MAX
-            || self.limits.quota_bytes.is_some_and(|quota| total > quota)
-            || free.is_some_and(|it| it.saturating_sub(bytes) < self.limits.free_bytes_min)
-        {
+        if self.files >= FILES_MAX || bytes > self.free_bytes()? {
             return Err(Error::Full);
         }
-        self.bytes = total;
+        self.bytes += bytes;
         self.files += 1;
         Ok(())
+    }
+
+    pub(super) fn space(&mut self) -> Result<Space> {
+        self.recount_if_due()?;
+        let entries: usize = self.index_costs.values().sum();
+        let entry_bytes = self.bytes / entries.max(1) as u64;
+        let indexable = entry_bytes.saturating_mul(BLOBS_MAX.saturating_sub(entries) as u64);
+        Ok(Space {
+            used_bytes: self.bytes,
+            free_bytes: self.free_bytes()?.min(indexable),
+        })
+    }
+
+    fn free_bytes(&self) -> Result<u64> {
+        let quota = self.limits.quota_bytes.unwrap_or(u64::MAX);
+        let free = self.repository.store.free_bytes()?.unwrap_or(u64::MAX);
+        Ok((quota.saturating_sub(self.bytes)).min(free.saturating_sub(self.limits.free_bytes_min)))
     }
 
     fn recount_if_due(&mut self) -> Result<()> {

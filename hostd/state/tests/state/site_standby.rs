@@ -1,5 +1,6 @@
 //! The receiving site: recovery points, their retention, and standby VMs.
 
+mod growth;
 mod lost_repository;
 
 use api::ids::*;

@@ -6,7 +6,6 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use api::ids::{BackupTargetId, SiteId, VmId};
-use api::sites::ReplicaRole;
 use api::units::Millis;
 use hostd_backup::{Error, Progress, Repository, SnapshotId};
 use hostd_state::backups::{Contents, DAMAGED, JobResult, Work};
@@ -21,8 +20,6 @@ use crate::protection::vm_backups::session::Session;
 use crate::protection::vm_backups::{Backups, CancelOnDrop, RETRY, refusal, restore, superseded};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How many days an interrupted first transfer can be resumed.
-const FIRST_TRANSFER_DAYS: u32 = 7;
 /// A prune is repeated this often while the check of a point holds a lock.
 const PRUNE_ATTEMPTS: u32 = 10;
 /// A failing check becomes the VM's condition after this many attempts.
@@ -154,26 +151,24 @@ impl Backups {
                 unused.push(snapshot.id);
             }
         }
-        let days = self.cluster.read(|state| {
+        let unfinished = self.cluster.read(|state| {
             let site = state.site_of_target(inbound)?;
             // A restored catalog lacks the newest points, which a lost site cannot send again.
             if site.condition.is_some() {
                 unused.clear();
             }
-            let (mut kept, mut days) = (BTreeSet::from_iter(catalog(state, inbound)), 1);
+            let mut kept = BTreeSet::from_iter(catalog(state, inbound));
             for replica in state.replicas().filter(|it| it.site == site.id) {
                 let offered = replica.peer.as_ref().and_then(|it| it.point.as_ref());
                 kept.extend(offered.map(|it| it.snapshot.as_str()));
-                if replica.role == ReplicaRole::Standby
-                    && replica.receiving.current_points().is_empty()
-                {
-                    days = FIRST_TRANSFER_DAYS;
-                }
             }
             unused.retain(|id| !kept.contains(id.to_string().as_str()));
-            Some(days)
+            Some(state.unfinished_since(site.id, Millis::now()))
         });
-        let before = now - error - DAY * days.ok_or_else(superseded)?;
+        let before = match unfinished.ok_or_else(superseded)? {
+            Some(since) => SystemTime::UNIX_EPOCH + Duration::from_millis(since.0) - error,
+            None => now - error,
+        };
         let forgotten = unused.len();
         let pruning = session.run(move |repository, progress| {
             for id in unused {

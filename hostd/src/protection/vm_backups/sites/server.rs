@@ -12,9 +12,9 @@ use api::{ApiError, ErrorCode};
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use hostd_backup::{RepositoryServer, ServerLimits};
-use hostd_state::Fault;
 use hostd_state::backups::Access;
-use hostd_state::sites::SiteStorage;
+use hostd_state::sites::{SiteChange, SiteStorage};
+use hostd_state::{Fault, Feature};
 use hostd_sys::fault;
 use http_body_util::BodyExt as _;
 use hyper::{Method, Response, StatusCode};
@@ -24,7 +24,7 @@ use tracing::warn;
 
 use super::locked;
 use crate::protection::vm_backups::session::Session;
-use crate::protection::vm_backups::{Backups, CancelOnDrop, superseded};
+use crate::protection::vm_backups::{Backups, CancelOnDrop, refusal, superseded};
 
 /// Enough for the four concurrent uploads of a backup. A larger file is transferred alone.
 const BUDGET_BYTES: usize = 72 << 20;
@@ -46,6 +46,8 @@ pub struct SiteServer {
 pub(super) struct Serving {
     /// With the time of its last use.
     open: Mutex<Option<(Arc<Open>, Instant)>>,
+    /// The time of the last prune, and the first size in bytes that this daemon saw after it.
+    pruned: Mutex<Option<(Option<Millis>, u64)>>,
     peer_budget: Budget,
     local_budget: Budget,
 }
@@ -140,6 +142,7 @@ impl SiteServer {
             ApiError::new(ErrorCode::Unavailable, message, "check the host's log")
         };
         let open = self.open(site, serving).await.map_err(failed)?;
+        let ends_point = method == Method::PUT && RepositoryServer::is_snapshot(&name);
         let shared = Arc::clone(&open);
         // The thread owns the reservations, because it outlives a client that disconnects.
         let handling = open.session.run(move |_, _| {
@@ -161,9 +164,46 @@ impl SiteServer {
             // An NFS mount may have gone stale.
             *locked(&serving.open) = None;
         }
+        let is_full = status == StatusCode::INSUFFICIENT_STORAGE;
+        if (ends_point || is_full)
+            && let Err(fault) = self.prune_if_grown(site, serving, &open, is_full).await
+        {
+            warn!(%site, cause = fault.cause, "could not check the growth of a site's repository");
+        }
         let mut response = Response::new(Body::from(Bytes::from_owner(reply)));
         *response.status_mut() = status;
         Ok(response)
+    }
+
+    async fn prune_if_grown(
+        &self,
+        site: SiteId,
+        serving: &Serving,
+        open: &Arc<Open>,
+        is_full: bool,
+    ) -> Result<(), Fault> {
+        let (shared, pruned_at) = (Arc::clone(open), open.settings.pruned_at);
+        let space = open.session.run(move |_, _| shared.server.space()).await?;
+        let (_, pruned_bytes) = {
+            let mut known = locked(&serving.pruned);
+            // A daemon that starts with a full repository has missed its growth.
+            let first = if is_full && known.is_none() {
+                0
+            } else {
+                space.used_bytes
+            };
+            known.take_if(|it| it.0 != pruned_at);
+            *known.get_or_insert((pruned_at, first))
+        };
+        let may_request = self.backups.cluster.read(|state| {
+            state.has(Feature::FrequentPoints)
+                && state.site(site).is_some_and(|it| it.outgrown_at.is_none())
+        });
+        if may_request && space.needs_prune(pruned_bytes) {
+            let change = SiteChange::Outgrown { site };
+            self.backups.change_site(change).await.map_err(refusal)?;
+        }
+        Ok(())
     }
 
     async fn open(&self, site: SiteId, serving: &Serving) -> Result<Arc<Open>, Fault> {

@@ -293,6 +293,7 @@ fn of_site(change: &SiteChange) -> Vec<Subject> {
         | SiteChange::Release { .. }
         | SiteChange::Status { .. }
         | SiteChange::Unreachable { .. }
+        | SiteChange::Outgrown { .. }
         | SiteChange::Tick
         | SiteChange::PlanCreate { .. }
         | SiteChange::PlanUpdate { .. }

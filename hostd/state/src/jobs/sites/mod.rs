@@ -128,6 +128,8 @@ pub enum SiteChange {
         snapshot: String,
         fault: Fault,
     },
+    /// The inbound repository has grown too much to wait for its daily prune.
+    Outgrown { site: SiteId },
     /// The leader supplies the time.
     Tick,
     /// Creates a plan.
@@ -201,6 +203,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SiteChange) -> Result<Outcome,
             snapshot,
             fault,
         } => points::check_failed(step, *vm, snapshot, fault),
+        SiteChange::Outgrown { site } => points::outgrown(step, *site),
         SiteChange::Tick => {
             relocation::proceed(step);
             points::expire(step);

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use api::backups::BACKUPS_MAX;
-use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId, VolumeId};
+use api::ids::{BackupId, BackupTargetId, HostId, SiteId, TaskId, VmId, VolumeId};
 use api::sites::ReplicaRole;
 use api::units::Millis;
 use uuid::Uuid;
 
-use super::{change_replica, following, fresh_id, mapping, standby};
+use super::{change_replica, exchange, following, fresh_id, mapping, standby};
 use crate::jobs::backups::{catalog, jobs};
 use crate::records::backups::{BackupRecord, Contents, Job, Stored, Work};
 use crate::records::refused::code_name;
@@ -38,6 +38,13 @@ const PRUNE_INTERVAL_MS: u64 = 24 * HOUR_MS;
 /// start at all must not stop replication.
 const DRAIN_MS: u64 = HOUR_MS / 4;
 const DRAIN_PERIOD_MS: u64 = 6 * HOUR_MS;
+/// The same three limits for a repository that is growing fast.
+const OUTGROWN_DELAY_MAX_MS: u64 = HOUR_MS / 4;
+const OUTGROWN_DRAIN_MS: u64 = HOUR_MS / 2;
+const OUTGROWN_DRAIN_PERIOD_MS: u64 = 2 * HOUR_MS;
+/// How long an interrupted transfer can be resumed, and a VM's first one.
+const RESUMABLE_MS: u64 = 24 * HOUR_MS;
+const FIRST_RESUMABLE_MS: u64 = 7 * RESUMABLE_MS;
 
 impl State {
     /// The snapshots that the leader should check, each with its standby and inbound target.
@@ -61,10 +68,28 @@ impl State {
     /// many VMs, some standby is otherwise always reading the repository.
     pub fn drains_for_prune(&self, site: &SiteRecord, now: Millis) -> bool {
         let age_ms = now.0.abs_diff(last_prune(self, site).0);
-        age_ms >= PRUNE_DELAY_MAX_MS
-            && age_ms % DRAIN_PERIOD_MS < DRAIN_MS
-            && has_prune(self, site)
-            && !self.has_recovery_runs()
+        let drains = match site.outgrown_at {
+            Some(at) => now.0.abs_diff(at.0) % OUTGROWN_DRAIN_PERIOD_MS < OUTGROWN_DRAIN_MS,
+            None => age_ms >= PRUNE_DELAY_MAX_MS && age_ms % DRAIN_PERIOD_MS < DRAIN_MS,
+        };
+        drains && has_prune(self, site) && !self.has_recovery_runs()
+    }
+
+    /// The earliest time at which a site can have sent data for a transfer that may still resume.
+    pub fn unfinished_since(&self, site: SiteId, now: Millis) -> Option<Millis> {
+        let replicas = records::sites::replicas_of(self, site);
+        let standbys = replicas.filter(|it| it.role == ReplicaRole::Standby);
+        let starts = standbys.filter_map(|replica| {
+            let peer = replica.peer.as_ref()?;
+            let Some(last) = replica.receiving.current_points().last() else {
+                return Some(now.0.saturating_sub(FIRST_RESUMABLE_MS));
+            };
+            let since = last.received_at.0;
+            let is_late = now.0.abs_diff(since) > u64::from(replica.rpo_minutes) * 60_000;
+            (peer.is_sending || peer.problem.is_some() || is_late)
+                .then_some(since.max(now.0.saturating_sub(RESUMABLE_MS)))
+        });
+        starts.min().map(Millis)
     }
 
     /// Whether a prune of this target would get in the way of a recovery or a transfer.
@@ -72,10 +97,13 @@ impl State {
         let Some(site) = self.sites().find(|it| it.inbound == target) else {
             return false;
         };
-        let last = last_prune(self, site);
+        let (since, delay_max_ms) = match site.outgrown_at {
+            Some(at) => (at, OUTGROWN_DELAY_MAX_MS),
+            None => (last_prune(self, site), PRUNE_DELAY_MAX_MS),
+        };
         // While the site answers, the last contact stands in for the current time.
         let may_wait = site.condition.is_none()
-            && (site.contact_at).is_some_and(|now| now.0.abs_diff(last.0) < PRUNE_DELAY_MAX_MS);
+            && (site.contact_at).is_some_and(|now| now.0.abs_diff(since.0) < delay_max_ms);
         let is_receiving = |it: &ReplicaRecord| {
             it.site == site.id && it.peer.as_ref().is_some_and(|peer| peer.is_sending)
         };
@@ -307,13 +335,30 @@ fn check_admissible(
     Err(Refused::exhausted(limit, hint))
 }
 
+/// Makes a prune due, until one has succeeded.
+pub(super) fn outgrown(step: &mut Step<'_>, id: SiteId) -> Result<Outcome, Refused> {
+    let mut site = exchange::paired(step.state, id)?.clone();
+    site.outgrown_at.get_or_insert(step.at);
+    step.state.sites.paired.put(site);
+    Ok(Outcome::object(id.0))
+}
+
+pub(super) fn pruned(step: &mut Step<'_>, target: BackupTargetId) {
+    if let Some(mut site) = step.state.site_of_target(target).cloned()
+        && site.outgrown_at.take().is_some()
+    {
+        step.state.sites.paired.put(site);
+    }
+}
+
 /// A prune normally follows a deletion. A full repository receives no points, so none expires.
 fn queue_prunes(step: &mut Step<'_>) {
     let (state, now) = (&*step.state, step.at);
     let due = state.sites().filter_map(|site| {
         let target = state.backup_target(site.inbound)?;
         let receives = |it: &ReplicaRecord| it.site == site.id && it.role == ReplicaRole::Standby;
-        let is_due = now.0.abs_diff(last_prune(state, site).0) >= PRUNE_INTERVAL_MS
+        let is_old = now.0.abs_diff(last_prune(state, site).0) >= PRUNE_INTERVAL_MS;
+        let is_due = (is_old || site.outgrown_at.is_some())
             && (target.pruned_at.is_some() || state.replicas().any(receives))
             && (target.condition.as_ref()).is_none_or(|it| now.0.abs_diff(it.since.0) >= HOUR_MS)
             && !has_prune(state, site);

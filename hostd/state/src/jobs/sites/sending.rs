@@ -8,7 +8,7 @@ use api::units::Millis;
 use api::vms::VmPhase;
 
 use super::exchange::one_line;
-use super::{change_replica, fresh_id, ownership, pairing, protection, standby};
+use super::{change_replica, fresh_id, ownership, pairing, points, protection, standby};
 use crate::jobs::backups::{catalog, reports};
 use crate::records::backups::{DAMAGED, Job, Work};
 use crate::records::refused::code_name;
@@ -234,6 +234,10 @@ pub(crate) fn job_ended(step: &mut Step<'_>, job: &Job, fault: Option<&Fault>) {
                 && (fault.is_none()
                     || others.any(|it| it.kind == own.kind && it.phase == own.phase))
         }),
+        (None, Work::Prune) if fault.is_none() => {
+            points::pruned(step, job.target);
+            false
+        }
         (None, _) => false,
     };
     // The user who cancels a task waits for its end.

@@ -67,6 +67,9 @@ pub struct SiteRecord {
     pub contact_at: Option<Millis>,
     /// Whether that status reported a prune.
     pub peer_is_pruning: bool,
+    /// Since when the inbound repository has needed a prune because of its growth.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outgrown_at: Option<Millis>,
     /// The hosts that have booted since then.
     pub booted: BTreeSet<HostId>,
     /// Why the site does not answer.
