@@ -32,7 +32,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 pub use self::serve::{Backends, Daemon, DaemonConfig, Listeners};
-use crate::console::keeper;
+use crate::console::{keeper, uarts};
 use crate::host::Roots;
 use crate::host::SystemApi;
 use crate::host::cmdline::Cmdline;
@@ -105,6 +105,8 @@ async fn start(logs: Ring) -> Result<()> {
     };
     info!(version = %base.version, "hostd starting");
     crate::host::kernel_log::follow(&base.roots, base.logs.clone());
+    // Init reports a failed start on every port, which needs the right speed.
+    uarts::prepare(&base.roots.sys);
     for word in &base.cmdline.unknown {
         warn!(%word, "unknown kernel command line argument");
     }
@@ -197,11 +199,8 @@ fn consoles(base: &Base) -> Vec<JoinHandle<()>> {
         let socket = Path::new(SOCKET).to_path_buf();
         spawn(keeper::keep(tty, socket, base.shutdown.clone()))
     };
-    keeper::terminals(&base.roots.sys)
-        .into_iter()
-        .chain(crate::console::uarts::prepare(&base.roots.sys))
-        .map(keep)
-        .collect()
+    let terminals = uarts::prepare(&base.roots.sys);
+    terminals.into_iter().map(keep).collect()
 }
 
 /// Joins what ends by itself after shutdown.

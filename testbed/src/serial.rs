@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use regex::Regex;
 
+use crate::machine::MachineConfig;
+
 /// The console's size: what a VGA text screen and a plain terminal both have.
 pub const ROWS: u16 = 25;
 /// Columns of the console.
@@ -19,6 +21,31 @@ pub const COLUMNS: u16 = 80;
 
 /// The last lines shown when a wait fails.
 const TAIL_LINES: usize = 60;
+
+/// COM2 of a machine. As with serial-over-LAN, its output is lost until a terminal connects.
+pub struct SecondPort(tempfile::TempDir);
+
+impl SecondPort {
+    /// Adds the port to a machine that has not started yet.
+    pub fn add_to(config: &mut MachineConfig) -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        let path = folder.path().join("com2");
+        let socket = format!("socket,id=com2,server=on,wait=off,path={}", path.display());
+        let arguments = [
+            "-chardev",
+            &socket,
+            "-device",
+            "isa-serial,index=1,chardev=com2",
+        ];
+        config.qemu_arguments.extend(arguments.map(String::from));
+        Ok(Self(folder))
+    }
+
+    /// Connects a terminal.
+    pub fn connect(&self, log: &Path) -> Result<Serial> {
+        Serial::new(UnixStream::connect(self.0.path().join("com2"))?, log)
+    }
+}
 
 /// One serial line.
 #[derive(Clone)]

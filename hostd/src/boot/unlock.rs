@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::encryption::{self, Encryption};
 use super::slots::Esp;
 use super::trial;
-use crate::console::keeper;
+use crate::console::uarts;
 use crate::host::discover::Install;
 use crate::host::power::Power;
 use crate::host::{Roots, filesystems, update};
@@ -66,7 +66,7 @@ fn recover(
 ) -> Result<()> {
     tracing::warn!(cause, "the TPM did not unlock the state partition");
     let partition = Encryption::of(roots, &install.state);
-    let terminals = keeper::terminals(&roots.sys);
+    let terminals = uarts::prepare(&roots.sys);
     let terminals: Vec<File> = terminals
         .iter()
         .filter_map(|path| open(path).ok())

@@ -1,6 +1,6 @@
 //! Keeps a console process on each of the machine's terminals.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hostd_sys::tasks::spawn_blocking;
@@ -12,16 +12,6 @@ use tracing::{info, warn};
 
 /// Between the end of a console and the next one: a terminal that is not there must not cost a CPU.
 const RESTART_AFTER: Duration = Duration::from_secs(3);
-
-/// The terminals that the kernel was told to use as consoles: `console=tty0` means the first virtual terminal.
-pub fn terminals(sys: &Path) -> Vec<PathBuf> {
-    let active = std::fs::read_to_string(sys.join("class/tty/console/active")).unwrap_or_default();
-    let names = active.split_whitespace().map(|name| match name {
-        "tty0" => "tty1",
-        other => other,
-    });
-    names.map(|name| Path::new("/dev").join(name)).collect()
-}
 
 /// Whether a console process holds the lock on `tty`. Opening or closing a serial port can block.
 async fn has_console(tty: PathBuf) -> bool {

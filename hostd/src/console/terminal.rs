@@ -31,6 +31,8 @@ use super::state::{Screen, State};
 const POLL_EVERY: Duration = Duration::from_secs(2);
 /// How often while an installation runs.
 const POLL_INSTALL_EVERY: Duration = Duration::from_millis(500);
+/// A key after this pause redraws everything, because its terminal may have just connected.
+const REDRAW_AFTER: Duration = Duration::from_secs(5);
 /// What a terminal is taken for that does not say: a serial line.
 const SIZE_DEFAULT: (u16, u16) = (80, 25);
 
@@ -116,6 +118,7 @@ fn interact(
 
     let mut state = State::default();
     let mut lock = Lock::default();
+    let mut redraw_from = Instant::now();
     loop {
         terminal
             .draw(|frame| {
@@ -127,12 +130,16 @@ fn interact(
             return Ok(());
         };
         for event in std::iter::once(first).chain(inbox.try_iter()) {
+            if let Event::Key(key) = event {
+                let always = matches!(keys::translate(key), Some(Key::Redraw | Key::Enter));
+                if always || Instant::now() >= redraw_from {
+                    clear(terminal).map_err(ConsoleError::Draw)?;
+                }
+                redraw_from = Instant::now() + REDRAW_AFTER;
+            }
             match event {
                 Event::TerminalGone(why) => {
                     return Err(ConsoleError::Draw(io::Error::other(why)));
-                }
-                Event::Key(key) if keys::translate(key) == Some(Key::Redraw) => {
-                    clear(terminal).map_err(ConsoleError::Draw)?;
                 }
                 event => {
                     if let Some(action) = lock.on(&mut state, event, Instant::now())

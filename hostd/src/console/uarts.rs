@@ -1,5 +1,5 @@
-//! Finds the serial ports that are not kernel consoles. Linux has only one serial console, but a
-//! BMC's serial-over-LAN can be on any UART.
+//! Finds the screen and the serial ports. Linux has only one serial console, but a BMC's
+//! serial-over-LAN can be on any UART.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use tracing::warn;
 
 const DEFAULT_BAUD: u32 = 115_200;
 
-/// Sets the speed of each such port and returns the usable ones.
+/// Returns all usable terminals, after setting the speed of those that the kernel does not use.
 pub fn prepare(sys: &Path) -> Vec<PathBuf> {
     let usable = |(tty, baud): (PathBuf, u32)| match set_speed(&tty, baud) {
         Ok(()) => Some(tty),
@@ -20,11 +20,21 @@ pub fn prepare(sys: &Path) -> Vec<PathBuf> {
             None
         }
     };
-    find(sys).into_iter().filter_map(usable).collect()
+    let others = find(sys).into_iter().filter_map(usable);
+    kernel_consoles(sys).into_iter().chain(others).collect()
+}
+
+/// The kernel also lists a serial console whose port does not exist.
+fn kernel_consoles(sys: &Path) -> Vec<PathBuf> {
+    text(sys.join("class/tty/console/active"))
+        .split_whitespace()
+        .filter(|name| text(sys.join(format!("class/tty/{name}/type"))) != "0")
+        .map(|name| Path::new("/dev").join(if name == "tty0" { "tty1" } else { name }))
+        .collect()
 }
 
 fn find(sys: &Path) -> Vec<(PathBuf, u32)> {
-    let consoles = super::keeper::terminals(sys);
+    let consoles = kernel_consoles(sys);
     let spcr = fs::read(sys.join("firmware/acpi/tables/SPCR")).unwrap_or_default();
     let mut ports = Vec::new();
     for entry in fs::read_dir(sys.join("class/tty"))
@@ -106,5 +116,7 @@ mod tests {
             ]
         );
         assert!((0..59).all(|len| redirection_baud(&spcr[..len], 0x2f8).is_none()));
+        write("class/tty/ttyS0/type", b"0");
+        assert_eq!(kernel_consoles(sys.path()), [Path::new("/dev/tty1")]);
     }
 }

@@ -42,11 +42,12 @@ pub(crate) fn set_up() {
 fn consoles() -> Vec<String> {
     let active = fs::read_to_string("/sys/class/tty/console/active").unwrap_or_default();
     let mut names: Vec<String> = active.split_whitespace().map(str::to_owned).collect();
-    for always in ["tty0", "ttyS0"] {
-        if !names.iter().any(|name| name == always) {
-            names.push(always.to_owned());
-        }
-    }
+    let ttys = fs::read_dir("/sys/class/tty").into_iter().flatten();
+    let ttys = ttys.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.extend(ttys.filter(|name| name.starts_with("ttyS")));
+    names.extend(["tty0", "ttyS0"].map(String::from));
+    names.sort();
+    names.dedup();
     names
 }
 

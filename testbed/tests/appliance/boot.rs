@@ -219,6 +219,8 @@ fn a_sealed_host_updates_rotates_keys_rolls_back_and_recovers() -> Result<()> {
         // Firmware without the enrolled keys changes PCR 7.
         let mut reset = config.clone();
         reset.name = "reset".to_owned();
+        let com2 = testbed::serial::SecondPort::add_to(&mut reset)?;
+        let log = lab.file("com2.log");
         let appliance = power_cycle(lab, &reset)?;
         let serial = appliance.machine.serial();
         serial.wait_for(
@@ -227,6 +229,9 @@ fn a_sealed_host_updates_rotates_keys_rolls_back_and_recovers() -> Result<()> {
         )?;
         serial.send(&format!("{}\r", "1".repeat(40)))?;
         serial.wait_for("does not unlock this disk", secs(60))?;
+        let serial = com2.connect(&log)?;
+        serial.send("\r")?;
+        serial.wait_for("Enter the recovery key", secs(60))?;
         serial.send(&format!("{key}\r"))?;
         let status = settled(&appliance.api, host, |status| {
             !status.sealed_pcrs.is_empty()
