@@ -1,5 +1,7 @@
 //! A machine's serial line: everything it said, the screen a terminal would show, and waiting for either.
 
+mod screenshot;
+
 use std::borrow::Cow;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -118,6 +120,19 @@ impl Serial {
     /// What a terminal shows now.
     pub fn screen(&self) -> String {
         self.heard().screen.screen().contents()
+    }
+
+    /// The screen as an SVG image, once it has stopped changing.
+    pub fn screenshot(&self) -> String {
+        let mut last = String::new();
+        loop {
+            let image = screenshot::svg(self.heard().screen.screen());
+            if image == last {
+                return image;
+            }
+            last = image;
+            thread::sleep(Duration::from_millis(300));
+        }
     }
 
     /// Waits until the output has a match, and returns its first group or, without groups, the whole match.

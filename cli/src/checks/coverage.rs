@@ -13,6 +13,7 @@ const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("host_join", "sent by a joining host to the cluster"),
     ("host_support_bundle_get", "part of `lqx support-bundle`"),
     ("console_unlock", "sent by the host's console"),
+    ("system_network_status", "read by the host's console"),
     ("session_cookie_create", "signs in browsers"),
     ("oidc_start", "signs in browsers"),
     ("oidc_finish", "signs in browsers"),

@@ -26,6 +26,14 @@ pub enum Action {
     VmStart(String),
     /// Ask a VM's guest to power off, by id.
     VmStop(String),
+    /// Test the network of this host.
+    NetworkTest(api::ids::HostId),
+    /// Rename this host.
+    Rename(api::ids::HostId, api::names::Name),
+    /// Switch to the next keyboard layout.
+    NextLayout,
+    /// Save a support bundle on a USB stick.
+    SaveBundle(hostd_sys::blocks::Block),
     /// Unlock this console.
     SignIn(SignIn),
 }

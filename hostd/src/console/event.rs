@@ -4,7 +4,7 @@ use api::ApiError;
 use api::install::InstallStatus;
 use api::joining::{Invitation, JoinStatus};
 use api::sign_in::SignIn;
-use api::system::{LogLine, NetworkSettings, System};
+use api::system::{LogLine, System};
 use api::users::SetupStatus;
 use api::vms::Vm;
 use ratatui::crossterm::event::KeyEvent;
@@ -24,8 +24,12 @@ pub enum Event {
     Vms(Vec<Vm>),
     /// The disks and where the installer is.
     Install(InstallStatus),
-    /// The management address.
-    Network(NetworkSettings),
+    /// The network settings and NICs.
+    Network(Box<api::host_network::HostNetwork>),
+    /// The results of the network test.
+    Tested(api::verification::VerificationReport),
+    /// The keyboard layout and the USB sticks.
+    Devices(&'static str, Vec<hostd_sys::blocks::Block>),
     /// How far this host is with joining a cluster.
     Joining(JoinStatus),
     /// Who answers at the address that was asked for.

@@ -15,12 +15,29 @@ pub enum Key {
     Up,
     /// Cursor down.
     Down,
+    /// Page Up.
+    PageUp,
+    /// Page Down.
+    PageDown,
     /// To the next field.
     Next,
     /// Delete to the left.
     Erase,
     /// Draw everything again (Ctrl-L).
     Redraw,
+}
+
+impl Key {
+    /// How far the key moves down in a list.
+    pub fn rows(self) -> isize {
+        match self {
+            Self::PageUp => -8,
+            Self::Up => -1,
+            Self::Down | Self::Next => 1,
+            Self::PageDown => 8,
+            _ => 0,
+        }
+    }
 }
 
 /// Translates; `None` for keys that mean nothing here.
@@ -39,6 +56,8 @@ pub fn translate(key: KeyEvent) -> Option<Key> {
         KeyCode::Esc => Some(Key::Back),
         KeyCode::Up => Some(Key::Up),
         KeyCode::Down => Some(Key::Down),
+        KeyCode::PageUp => Some(Key::PageUp),
+        KeyCode::PageDown => Some(Key::PageDown),
         KeyCode::Tab => Some(Key::Next),
         KeyCode::Backspace => Some(Key::Erase),
         _ => None,

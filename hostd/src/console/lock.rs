@@ -76,7 +76,9 @@ impl Lock {
             }
             event => {
                 let action = state.on(event)?;
-                if self.user.is_some() || has_no_administrator(state) {
+                // The test changes nothing, and typing a password needs the right layout.
+                let is_open = matches!(action, Action::NetworkTest(_) | Action::NextLayout);
+                if is_open || self.user.is_some() || has_no_administrator(state) {
                     return Some(action);
                 }
                 self.prompt = Some(Prompt::new(action));
@@ -222,6 +224,8 @@ fn purpose(action: &Action) -> &'static str {
         Action::Look(_) | Action::Join(_) => "join a cluster",
         Action::VmStart(_) => "start the selected VM",
         Action::VmStop(_) => "shut down the selected VM",
+        Action::Rename(..) => "rename this host",
+        Action::SaveBundle(_) => "save a support bundle on the USB stick",
         _ => "apply this change",
     }
 }

@@ -1,17 +1,21 @@
-//! The console: what an administrator sees on tty1 and on the serial line, 80×25.
+//! The console on the screen and on each serial port, at 80×25 or larger.
 //!
-//! One channel of events, one state, one `draw`. It knows nothing that the API does not tell it: it speaks to the
-//! daemon over the local socket with the same calls as any other client, and has no privilege of its own beyond
-//! the socket's. Read `event`, `state`, then the screens.
+//! It is an API client on the daemon's local socket. Only the keyboard and USB sticks, which belong
+//! to the person at the machine, are accessed directly. Read `event`, `state`, then the screens.
 
 pub mod action;
 pub mod event;
 pub mod keeper;
+mod keyboard;
 pub mod keys;
 mod lock;
 pub mod screens;
 pub mod state;
+mod stick;
 pub mod terminal;
 pub mod uarts;
 
 pub use terminal::run;
+
+#[cfg(test)]
+mod tests;

@@ -2,14 +2,16 @@
 //!
 //! ```text
 //!   install mode:  Disks ──Enter──► Confirm ──Enter──► Progress ──failed──► Disks
-//!   run mode:      Status · VMs · Network · Logs · Power · Join, by their digits
+//!   run mode:      Status · VMs · Network · Logs · Power · Join · NICs · Test · Host, by their digits
 //! ```
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
+use api::host_network::HostNetwork;
 use api::install::{InstallPhase, InstallRequest, InstallStatus};
 use api::joining::{JoinPhase, JoinStatus};
-use api::system::{LogLine, Mode, NetworkSettings, PowerAction, System};
+use api::system::{LogLine, Mode, PowerAction, System};
 use api::users::SetupStatus;
 use api::vms::Vm;
 
@@ -18,14 +20,16 @@ use super::event::Event;
 use super::keys::{self, Key};
 use super::screens::join::JoinForm;
 use super::screens::network::NetworkForm;
+use super::screens::{TABS, host, logs};
 
 /// Log lines kept for the log screen.
-pub const LOG_LINES_MAX: usize = 500;
+pub const LOG_LINES_MAX: usize = 2000;
 
 /// Which screen is shown.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Screen {
     /// Waiting for the daemon's first answer.
+    #[default]
     Waiting,
     /// Pick a disk.
     InstallDisks,
@@ -52,15 +56,23 @@ pub enum Screen {
     Power,
     /// Become part of a cluster.
     Join,
+    /// The network adapters.
+    Nics,
+    /// The network test.
+    Test,
+    /// Name, keyboard layout and support bundle.
+    Host,
 }
 
 /// Everything the console knows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct State {
     /// The screen shown.
     pub screen: Screen,
     /// The chosen row of lists.
     pub selected: usize,
+    /// How many lines did not fit when a page was last drawn.
+    pub overflow: Cell<usize>,
     /// This host.
     pub system: Option<System>,
     /// Enrolment.
@@ -72,7 +84,15 @@ pub struct State {
     /// The operator has turned off the encryption of VM data.
     pub plain_data: bool,
     /// Management address as it is.
-    pub network: Option<NetworkSettings>,
+    pub network: HostNetwork,
+    /// The results of the network test.
+    pub checks: Vec<api::verification::VerificationCheck>,
+    /// The host name that is being typed.
+    pub new_name: String,
+    /// The keyboard layout.
+    pub layout: &'static str,
+    /// Where a support bundle can be saved.
+    pub sticks: Vec<hostd_sys::blocks::Block>,
     /// Management address as it is being typed.
     pub network_form: NetworkForm,
     /// How far this host is with joining a cluster.
@@ -81,6 +101,8 @@ pub struct State {
     pub join_form: JoinForm,
     /// The last log lines.
     pub logs: VecDeque<LogLine>,
+    /// The position and filter of the log.
+    pub log_view: logs::LogView,
     /// The status line: what came of the last action.
     pub message: Option<String>,
     /// Why the daemon does not answer.
@@ -91,35 +113,7 @@ pub struct State {
     pub rollback_armed: bool,
 }
 
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            screen: Screen::Waiting,
-            selected: 0,
-            system: None,
-            setup: None,
-            vms: Vec::new(),
-            install: None,
-            plain_data: false,
-            network: None,
-            network_form: NetworkForm::default(),
-            joining: None,
-            join_form: JoinForm::default(),
-            logs: VecDeque::new(),
-            message: None,
-            unreachable: None,
-            power_armed: None,
-            rollback_armed: false,
-        }
-    }
-}
-
 impl State {
-    /// The highest log line seen: the next question starts after it.
-    pub fn log_seq(&self) -> u64 {
-        self.logs.back().map_or(0, |line| line.seq)
-    }
-
     /// Takes one event in; what has to be asked of the API in turn is returned.
     pub fn on(&mut self, event: Event) -> Option<Action> {
         match event {
@@ -144,15 +138,23 @@ impl State {
                 }
             }
             Event::Install(status) => self.on_install(status),
-            Event::Network(settings) => {
-                if self.network.as_ref() != Some(&settings) {
-                    self.network_form = NetworkForm::from_settings(&settings);
+            Event::Network(network) => {
+                if self.network.settings != network.settings {
+                    self.network_form = NetworkForm::from_settings(&network.settings);
                 }
-                self.network = Some(settings);
+                self.network = *network;
             }
+            Event::Tested(report) => {
+                let totals = format!("{} passed, {} failed", report.passed, report.failed);
+                self.message = Some(format!("{totals}. Only configured servers are tested."));
+                self.checks = report.checks;
+            }
+            Event::Devices(layout, sticks) => (self.layout, self.sticks) = (layout, sticks),
             Event::Joining(status) => self.joining = Some(status),
             Event::Found(cluster) => self.join_form.found(cluster),
             Event::Logs(lines) => {
+                let first = lines.first()?.seq;
+                self.logs.retain(|line| line.seq < first);
                 self.logs.extend(lines);
                 let over = self.logs.len().saturating_sub(LOG_LINES_MAX);
                 self.logs.drain(..over);
@@ -211,39 +213,63 @@ impl State {
             Screen::InstallDisks => self.on_key_disks(key),
             Screen::InstallConfirm { .. } => self.on_key_confirm(key),
             Screen::Network => self.on_key_network(key),
-            Screen::Status | Screen::Logs => {
-                self.switch(key);
+            Screen::Test if key == Key::Enter => {
+                self.checks.clear();
+                self.system.as_ref()?.host.map(Action::NetworkTest)
+            }
+            Screen::Status | Screen::Test => {
+                self.navigate(key, self.overflow.get() + 1);
                 None
             }
+            Screen::Logs => {
+                logs::on_key(self, key);
+                None
+            }
+            Screen::Nics => {
+                if key == Key::Enter {
+                    let nic = self.network.nics.get(self.selected)?;
+                    self.network_form.choose(&nic.name);
+                    self.screen = Screen::Network;
+                }
+                self.navigate(key, self.network.nics.len());
+                None
+            }
+            Screen::Host => host::on_key(self, key),
             Screen::Vms => self.on_key_vms(key),
             Screen::Power => self.on_key_power(key),
             Screen::Join => self.on_key_join(key),
         }
     }
 
+    /// Whether the machine runs the installer, which has no tabs.
+    pub(super) fn is_installer(&self) -> bool {
+        self.install.is_some() || matches!(&self.system, Some(it) if it.mode == Mode::Install)
+    }
+
+    /// Moves within `rows` rows, or to another screen.
+    pub(super) fn navigate(&mut self, key: Key, rows: usize) {
+        self.move_selection(key, rows);
+        self.switch(key);
+    }
+
     /// The digits choose a screen.
-    fn switch(&mut self, key: Key) {
-        let screen = match key {
-            Key::Char('1') | Key::Back => Screen::Status,
-            Key::Char('2') => Screen::Vms,
-            Key::Char('3') => Screen::Network,
-            Key::Char('4') => Screen::Logs,
-            Key::Char('5') => Screen::Power,
-            Key::Char('6') => Screen::Join,
+    pub(super) fn switch(&mut self, key: Key) {
+        let screen = match (key, self.is_installer()) {
+            (Key::Back, true) => Screen::InstallDisks,
+            (Key::Back, false) => Screen::Status,
+            (Key::Char(digit @ '1'..='9'), false) => TABS[digit as usize - '1' as usize].1.clone(),
             _ => return,
         };
         self.selected = 0;
         self.message = None;
         self.power_armed = None;
+        self.new_name.clear();
         self.screen = screen;
     }
 
-    fn move_selection(&mut self, key: Key, rows: usize) {
-        match key {
-            Key::Up => self.selected = self.selected.saturating_sub(1),
-            Key::Down if self.selected + 1 < rows => self.selected += 1,
-            _ => {}
-        }
+    pub(super) fn move_selection(&mut self, key: Key, rows: usize) {
+        let wanted = self.selected.saturating_add_signed(key.rows());
+        self.selected = wanted.min(rows.saturating_sub(1));
     }
 
     fn on_key_disks(&mut self, key: Key) -> Option<Action> {
@@ -310,8 +336,7 @@ impl State {
         match (key, vm) {
             (Key::Char('s'), Some(vm)) => return Some(Action::VmStart(vm)),
             (Key::Char('o'), Some(vm)) => return Some(Action::VmStop(vm)),
-            (Key::Up | Key::Down, _) => self.move_selection(key, self.vms.len()),
-            _ => self.switch(key),
+            _ => self.navigate(key, self.vms.len()),
         }
         None
     }
@@ -319,10 +344,12 @@ impl State {
     fn on_key_network(&mut self, key: Key) -> Option<Action> {
         match key {
             Key::Back => {
-                if let Some(settings) = &self.network {
-                    self.network_form = NetworkForm::from_settings(settings);
-                }
+                self.network_form = NetworkForm::from_settings(&self.network.settings);
                 self.switch(key);
+                None
+            }
+            Key::Char('?') => {
+                (self.screen, self.selected) = (Screen::Nics, 0);
                 None
             }
             Key::Enter => match self.network_form.settings() {

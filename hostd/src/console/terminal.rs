@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use api::ErrorCode;
 use api::client::{Client, ClientError, fetch_fingerprint};
+use api::hosts::HostRename;
 use api::joining::{Invitation, JoinStart};
 use api::system::Mode;
 use ratatui::Terminal;
@@ -24,8 +25,8 @@ use super::action::Action;
 use super::event::Event;
 use super::keys::{self, Key};
 use super::lock::Lock;
-use super::screens;
 use super::state::{Screen, State};
+use super::{keyboard, screens, stick};
 
 /// How often the daemon is asked while nothing happens.
 const POLL_EVERY: Duration = Duration::from_secs(2);
@@ -110,7 +111,7 @@ fn interact(
 ) -> Result<(), ConsoleError> {
     let (events, inbox) = mpsc::sync_channel(64);
     let (actions, asked) = tokio::sync::mpsc::channel(16);
-    let (looks, looked) = watch::channel(false);
+    let (looks, looked) = watch::channel(Screen::Waiting);
     let from_keys = events.clone();
     thread::spawn(move || read_keys(&from_keys));
     let client = Client::unix(socket);
@@ -118,6 +119,9 @@ fn interact(
 
     let mut state = State::default();
     let mut lock = Lock::default();
+    if let Err(error) = keyboard::restore() {
+        state.message = Some(format!("Could not load the keyboard layout: {error}"));
+    }
     let mut redraw_from = Instant::now();
     loop {
         terminal
@@ -150,8 +154,8 @@ fn interact(
                 }
             }
         }
-        let shows_vms = state.screen == Screen::Vms;
-        looks.send_if_modified(|looks| std::mem::replace(looks, shows_vms) != shows_vms);
+        let screen = &state.screen;
+        looks.send_if_modified(|looks| std::mem::replace(looks, screen.clone()) != *screen);
         if matches!(state.screen, Screen::InstallProgress) {
             state.power_armed = None;
         }
@@ -177,7 +181,7 @@ fn read_keys(events: &mpsc::SyncSender<Event>) {
 fn speak(
     client: &Client,
     mut asked: tokio::sync::mpsc::Receiver<Action>,
-    mut looked: watch::Receiver<bool>,
+    mut looked: watch::Receiver<Screen>,
     events: &mpsc::SyncSender<Event>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread()
@@ -193,11 +197,13 @@ fn speak(
     runtime.block_on(async {
         let mut log_seq = 0;
         loop {
-            let with_vms = *looked.borrow_and_update();
-            let every = match poll(client, events, with_vms, &mut log_seq).await {
+            let screen = looked.borrow_and_update().clone();
+            let every = match poll(client, events, &screen, &mut log_seq).await {
                 Ok(Mode::Install) => POLL_INSTALL_EVERY,
                 Ok(Mode::Run) => POLL_EVERY,
                 Err(error) => {
+                    // A restarted daemon numbers its log from the start.
+                    log_seq = 0;
                     drop(events.send(Event::Unreachable(error.to_string())));
                     POLL_EVERY
                 }
@@ -205,7 +211,7 @@ fn speak(
             tokio::select! {
                 action = asked.recv() => {
                     let Some(action) = action else { return };
-                    if events.send(perform(client, action).await).is_err() {
+                    if events.send(perform(client, action, events).await).is_err() {
                         return;
                     }
                 }
@@ -219,7 +225,7 @@ fn speak(
 async fn poll(
     client: &Client,
     events: &mpsc::SyncSender<Event>,
-    with_vms: bool,
+    screen: &Screen,
     log_seq: &mut u64,
 ) -> Result<Mode, ClientError> {
     let tell = |event| drop(events.send(event));
@@ -230,10 +236,12 @@ async fn poll(
         Mode::Install => tell(Event::Install(client.install_get().await?)),
         Mode::Run => {
             tell(Event::Setup(client.setup_get().await?));
-            if with_vms {
+            if *screen == Screen::Host {
+                let sticks = stick::list(&hostd_sys::Roots::default());
+                tell(Event::Devices(keyboard::layout(0).0, sticks));
+            } else if *screen == Screen::Vms {
                 tell(Event::Vms(client.vm_list().await?.items));
             }
-            tell(Event::Network(client.system_network_get().await?));
             tell(Event::Joining(client.system_join_get().await?));
         }
     }
@@ -242,10 +250,12 @@ async fn poll(
         *log_seq = last.seq;
         tell(Event::Logs(logs));
     }
+    tell(Event::Network(client.system_network_status().await?.into()));
     Ok(mode)
 }
 
-async fn perform(client: &Client, action: Action) -> Event {
+async fn perform(client: &Client, action: Action, events: &mpsc::SyncSender<Event>) -> Event {
+    let report = |text: &str| drop(events.send(Event::Accepted(text.to_owned())));
     let outcome = match &action {
         Action::SignIn(credentials) => {
             let result = client.console_sign_in(credentials).await;
@@ -271,6 +281,28 @@ async fn perform(client: &Client, action: Action) -> Event {
             }
             Err(error) => Err(error),
         },
+        Action::NetworkTest(host) => {
+            report("Testing the gateway, DNS, time servers and other hosts …");
+            match client.host_network_test(host).await {
+                Ok(results) => return Event::Tested(results),
+                Err(error) => Err(error),
+            }
+        }
+        Action::Rename(host, name) => client
+            .host_rename(host, &HostRename { name: name.clone() })
+            .await
+            .map(|_| "The host is renamed."),
+        Action::NextLayout => match keyboard::advance() {
+            Ok(()) => Ok("The layout is set. It does not apply to serial terminals."),
+            Err(error) => return failed(&error, "Try again."),
+        },
+        Action::SaveBundle(volume) => {
+            report("Collecting the support bundle. Do not remove the stick …");
+            return match stick::save(client, volume).await {
+                Ok(name) => Event::Accepted(format!("Saved {name}. You can remove the stick.")),
+                Err(error) => failed(&error, "Use a writable FAT32 stick with free space."),
+            };
+        }
         Action::Join(to) => client
             .system_join(&JoinStart {
                 to: to.clone(),
@@ -307,10 +339,11 @@ async fn perform(client: &Client, action: Action) -> Event {
     match outcome {
         Ok(sentence) => Event::Accepted(sentence.to_owned()),
         Err(ClientError::Refused { error, .. }) => Event::Refused(error),
-        Err(error) => Event::Refused(api::ApiError::new(
-            ErrorCode::Unavailable,
-            error.to_string(),
-            "Try again.",
-        )),
+        Err(error) => failed(&error, "Try again."),
     }
+}
+
+fn failed(error: &dyn std::error::Error, hint: &str) -> Event {
+    let cause = crate::report::chain(error);
+    Event::Refused(api::ApiError::new(ErrorCode::Unavailable, cause, hint))
 }

@@ -63,7 +63,7 @@ fn keep_only_logs(folder: &Path) -> std::io::Result<()> {
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             fs::remove_dir_all(path)?;
-        } else if path.extension().is_none_or(|extension| extension != "log") {
+        } else if path.extension().is_none_or(|it| it != "log" && it != "svg") {
             fs::remove_file(path)?;
         }
     }

@@ -8,6 +8,7 @@ mod boot;
 mod cli;
 mod cluster;
 mod cluster_verify;
+mod console;
 mod dashboard;
 mod dhcp;
 mod diagnostics;

@@ -1,6 +1,7 @@
 //! The form for the host's network settings.
 
 mod advanced;
+pub(super) mod diagnosis;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,11 +9,11 @@ use api::spelling;
 use api::system::{AddressMode, NetworkSettings};
 use ratatui::Frame;
 use ratatui::layout::Rect;
+use ratatui::style::Stylize as _;
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Paragraph, Wrap};
 
 use self::advanced::Advanced;
-use super::reversed;
+use super::{labelled, page};
 use crate::console::keys::Key;
 use crate::console::state::State;
 
@@ -78,6 +79,15 @@ impl NetworkForm {
         })
     }
 
+    /// Enters the management NIC, which becomes the only NIC of a named uplink.
+    pub fn choose(&mut self, nic: &str) {
+        let [_, _, uplink_nics, ..] = &mut self.advanced.values;
+        match uplink_nics.is_empty() {
+            true => nic.clone_into(&mut self.nic),
+            false => nic.clone_into(uplink_nics),
+        }
+    }
+
     /// One key.
     pub fn on(&mut self, key: Key) {
         match key {
@@ -85,6 +95,7 @@ impl NetworkForm {
             Key::Up => self.field = (self.field + FIELD_COUNT - 1) % FIELD_COUNT,
             Key::Char(' ') if self.field == 1 => self.is_static = !self.is_static,
             Key::Char(c) => {
+                self.is_static |= matches!(self.field, 2 | 3);
                 if let Some(text) = self.text().filter(|text| text.len() < 100) {
                     text.push(c);
                 }
@@ -94,7 +105,7 @@ impl NetworkForm {
                     text.pop();
                 }
             }
-            Key::Enter | Key::Back | Key::Redraw => {}
+            _ => {}
         }
     }
 
@@ -118,13 +129,11 @@ impl NetworkForm {
         } else {
             &self.nic
         };
-        [
-            nic.to_owned(),
-            mode.to_owned(),
-            self.address.clone(),
-            self.gateway.clone(),
-            self.dns.clone(),
-        ]
+        let (address, gateway) = match self.is_static {
+            true => (self.address.as_str(), self.gateway.as_str()),
+            false => ("from DHCP", "from DHCP"),
+        };
+        [nic, mode, address, gateway, &self.dns].map(str::to_owned)
     }
 }
 
@@ -151,11 +160,10 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
         .into_iter()
         .chain(form.advanced.values.clone());
     for (index, (name, value)) in names.zip(values).enumerate() {
-        let line = Line::from(format!("{name:<16} {value}"));
-        lines.push(if index == form.field {
-            line.style(reversed())
-        } else {
-            line
+        let label = format!("{name:<17}").cyan();
+        lines.extend(match index == form.field {
+            true => labelled(label.reversed(), &format!("{value}_"), area),
+            false => labelled(label, &value, area),
         });
     }
     let help = form
@@ -163,18 +171,9 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
         .checked_sub(FIELDS.len())
         .map_or("", |index| advanced::FIELDS[index].1);
     lines.push(Line::from(help));
-    let now = state
-        .system
-        .as_ref()
-        .map_or(String::new(), |system| system.addresses.join("  "));
+    let now = state.network.address.as_deref().unwrap_or("no address");
     lines.push(Line::from(format!("Current: {now}")));
-    let block = Block::bordered().title(" Management network ");
-    frame.render_widget(
-        Paragraph::new(lines)
-            .block(block)
-            .wrap(Wrap { trim: false }),
-        area,
-    );
+    page(" Management network ", lines, state, frame, area);
 }
 
 #[cfg(test)]

@@ -1,93 +1,98 @@
-//! Addresses, fingerprint, setup token, VMs, health.
+//! How to reach the host, its health, and a summary of the server, network and cluster.
 
-use api::system::VmCount;
+use api::system::AddressMode;
+use api::units::Millis;
 use ratatui::Frame;
 use ratatui::layout::Rect;
-use ratatui::text::Line;
-use ratatui::widgets::{Block, Paragraph, Wrap};
+use ratatui::style::Stylize as _;
 
+use super::network::diagnosis::describe;
+use super::{labelled, page};
 use crate::console::state::State;
+use crate::host::time::utc;
 
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
-    let block = Block::bordered().title(" Status ");
-    frame.render_widget(
-        Paragraph::new(lines(state))
-            .block(block)
-            .wrap(Wrap { trim: false }),
-        area,
-    );
-}
-
-fn lines(state: &State) -> Vec<Line<'static>> {
-    let Some(system) = &state.system else {
-        return vec![Line::from("waiting for hostd …")];
-    };
+    let Some(system) = &state.system else { return };
     let mut lines = Vec::new();
-    let mut field =
-        |name: &str, value: String| lines.push(Line::from(format!("{name:<13}{value}")));
-    if system.addresses.is_empty() {
-        field(
-            "Address",
-            "none yet (waiting for DHCP; press 3 to set one)".to_owned(),
-        );
-    }
-    for (index, address) in system.addresses.iter().enumerate() {
-        field(if index == 0 { "Address" } else { "" }, address.clone());
-    }
+    let mut field = |name: &str, value: &str| {
+        let label = format!("{name:<13}");
+        let label = match name {
+            "Health" => label.green(),
+            "Problem" => label.light_red().bold(),
+            "Setup token" => label.yellow().bold(),
+            _ => label.cyan(),
+        };
+        lines.extend(labelled(label, value, area));
+    };
+    let urls = system.addresses.join("  ");
+    field("Dashboard", or(&urls, "no address yet; press 3 to set one"));
     if let Some(fingerprint) = &system.fingerprint {
         let (first, second) = fingerprint.split_at(fingerprint.len().min(32));
-        field("Fingerprint", first.to_owned());
-        field("", second.to_owned());
+        field("Fingerprint", first);
+        field("", second);
     }
-    field(
-        "Kernel",
-        format!("{}   up {}", system.kernel, uptime(system.uptime_seconds)),
-    );
-    if system.witness {
-        field("Role", "witness: votes, and runs no VMs".to_owned());
-    } else {
-        field(
-            "Memory",
-            format!(
-                "{} of {} reserved for VMs",
-                system.memory_promised, system.memory_total
-            ),
-        );
+    if let Some(setup) = state.setup.as_ref().filter(|setup| !setup.done) {
+        field("Setup token", setup.token.as_deref().unwrap_or_default());
+        field("", "Enter it in the dashboard, or in `lqx setup`.");
     }
-    let VmCount {
-        running,
-        unknown,
-        all,
-    } = system.vms;
-    let unknown = match unknown {
+    field("", "");
+    if system.hosts > 1 && system.leader.is_none() {
+        field("Problem", "this host has no quorum");
+        field("  Remedy", "press 8 to test which hosts it reaches");
+    } else if system.conditions.is_empty() {
+        field("Health", "ok");
+    }
+    for problem in &system.conditions {
+        field("Problem", &format!("{}: {}", problem.code, problem.cause));
+        field("  Remedy", &problem.next);
+    }
+    field("", "");
+    let (model, serial) = (or(&system.product, "unknown"), or(&system.serial, "none"));
+    field("Server", &format!("{model}, serial number {serial}"));
+    let (up, now) = (uptime(system.uptime_seconds), utc(Millis::now()));
+    field("Kernel", &format!("{}, up {up}", system.kernel));
+    field("Clock", &format!("{:.16} UTC", now.replace('T', " ")));
+
+    let network = &state.network;
+    let mut names = Vec::from_iter(network.nic.iter().chain(&network.settings.nic));
+    let mut uplinks = network.settings.uplinks.iter();
+    if let Some(uplink) = uplinks.find(|it| names.contains(&&it.name)) {
+        names.extend(&uplink.nics);
+    }
+    for nic in &network.nics {
+        if names.contains(&&nic.name) || nic.aliases.iter().any(|it| names.contains(&it)) {
+            field("NIC", &describe(nic));
+        }
+    }
+    let mut address = network.address.as_deref().unwrap_or("none").to_owned();
+    address.extend((network.settings.address == AddressMode::Dhcp).then_some(" (DHCP)"));
+    address.extend(network.settings.vlan.map(|id| format!(", VLAN {id}")));
+    field("Address", &address);
+    field("Gateway", network.gateway.as_deref().unwrap_or("none"));
+    field("DNS", or(&network.dns.join(" "), "none"));
+
+    let cluster = match (system.hosts, &system.leader) {
+        (..=1, _) => "single host".to_owned(),
+        (hosts, Some(leader)) => format!("{hosts} hosts, led by {leader}"),
+        (hosts, None) => format!("{hosts} hosts, NO QUORUM"),
+    };
+    field("Cluster", &cluster);
+    let (reserved, total) = (system.memory_promised, system.memory_total);
+    match system.witness {
+        true => field("Role", "witness: votes, and runs no VMs"),
+        false => field("Memory", &format!("{reserved} of {total} reserved for VMs")),
+    }
+    let (running, all) = (system.vms.running, system.vms.all);
+    let unknown = match system.vms.unknown {
         0 => String::new(),
         count => format!("{count} on unreachable hosts, "),
     };
-    field("VMs", format!("{running} running, {unknown}{all} total"));
-    if let Some(setup) = state.setup.as_ref().filter(|setup| !setup.done) {
-        field("", String::new());
-        field("Setup token", setup.token.clone().unwrap_or_default());
-        field(
-            "",
-            "No administrator exists yet. Create one from your workstation:".to_owned(),
-        );
-        let url = system
-            .addresses
-            .first()
-            .map_or("https://ADDRESS", |address| address.as_str());
-        field("", format!("lqx setup {url} --token TOKEN"));
-    }
-    field("", String::new());
-    if system.conditions.is_empty() {
-        field("Health", "ok".to_owned());
-    }
-    for condition in &system.conditions {
-        field(
-            "Health",
-            format!("{}: {} {}", condition.code, condition.cause, condition.next),
-        );
-    }
-    lines
+    field("VMs", &format!("{running} running, {unknown}{all} total"));
+    page(" Status ", lines, state, frame, area);
+}
+
+fn or<'a>(text: &'a str, if_empty: &'a str) -> &'a str {
+    if text.is_empty() { if_empty } else { text }
 }
 
 fn uptime(seconds: u64) -> String {
@@ -104,7 +109,7 @@ pub(crate) mod tests {
     use super::super::testing::rendered;
     use super::*;
     use crate::console::state::Screen;
-    use api::system::{Mode, System};
+    use api::system::{Mode, System, VmCount};
     use api::units::Mib;
     use api::users::SetupStatus;
 
@@ -131,7 +136,7 @@ pub(crate) mod tests {
             witness: false,
             product: "Acme R1".into(),
             serial: "SN42".into(),
-            hosts: 3,
+            hosts: 1,
             leader: None,
             conditions: vec![],
         }

@@ -21,9 +21,9 @@ use flate2::write::GzEncoder;
 use futures_util::future::{BoxFuture, join_all};
 use hostd_sys::tasks::spawn_blocking;
 use serde_json::Value;
-use time::OffsetDateTime;
 
 use crate::archive::archive;
+use crate::host::time::utc;
 use crate::http::call::{Call, Reply};
 use crate::http::crash::{octets, vmm_log};
 use crate::http::elsewhere::asked_by_host;
@@ -248,10 +248,7 @@ async fn bytes_of(body: Body) -> Result<Vec<u8>, String> {
 fn log_text(lines: &[LogLine]) -> String {
     let mut text = String::new();
     for line in lines {
-        let at = OffsetDateTime::from_unix_timestamp((line.at.0 / 1000).cast_signed());
-        let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-        let (date, (hour, minute, second), millis) = (at.date(), at.to_hms(), line.at.0 % 1000);
-        text += &format!("{date}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z ");
+        text += &format!("{}.{:03}Z ", utc(line.at), line.at.0 % 1000);
         text += &format!("{} {}\n", line.level, line.message);
     }
     text

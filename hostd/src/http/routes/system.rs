@@ -90,7 +90,7 @@ pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
         .extend(options.and_then(|options| options.clock().condition));
     if let Some(cluster) = &context.cluster {
         system.conditions.extend(cluster.log_loss_conditions());
-        let leader = cluster.leader().filter(|_| cluster.is_ready());
+        let leader = cluster.leader();
         (system.memory_promised, system.revision) = cluster.read(|state| {
             let host = context.host.and_then(|host| state.host(host));
             system.vms = state.vms_counted();
