@@ -137,3 +137,19 @@ pub struct HostNetwork {
     /// Why the settings are not fully applied, or why the last change was reverted.
     pub problem: Option<String>,
 }
+
+/// A host's static routes and HTTP proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct HostRouting {
+    /// IPv4 routes as `SUBNET=GATEWAY`, such as `10.50.0.0/16=10.30.0.1`.
+    #[serde(default)]
+    pub routes: Vec<String>,
+    /// Proxy for downloads, S3, webhooks and OpenID Connect, such as `http://proxy.example:3128`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_proxy: Option<String>,
+    /// Domains and IP addresses that the host reaches without the proxy.
+    #[serde(default)]
+    pub no_proxy: Vec<String>,
+}

@@ -4,6 +4,8 @@
 //! HTTP/1.1. A [`TrustPolicy`] identifies a server without a certificate authority. Socket options,
 //! redirects, retries and the limits of a response are left to the caller.
 
+mod proxy;
+
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,6 +26,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
+pub use self::proxy::Proxy;
+
 /// A byte stream to a server.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -38,6 +42,8 @@ pub struct Connector<'a> {
     pub connect_timeout: Duration,
     /// Further addresses of the server are ignored.
     pub addresses_max: usize,
+    /// Default: a direct connection.
+    pub proxy: Option<Proxy>,
 }
 
 /// Why there is no TCP connection. `R` is the error of the address check.
@@ -70,6 +76,7 @@ impl<'a> Connector<'a> {
             step_timeout,
             connect_timeout: step_timeout,
             addresses_max: usize::MAX,
+            proxy: None,
         }
     }
 
@@ -79,14 +86,25 @@ impl<'a> Connector<'a> {
         Ok(found.take(self.addresses_max).collect())
     }
 
-    /// Connects if `check` allows every address. A changing DNS answer cannot bypass the check.
+    /// Connects if `check` allows every address. A changing DNS answer cannot bypass the check,
+    /// except through a proxy, which looks up the name itself.
     pub async fn tcp<R>(
         &self,
         check: impl Fn(IpAddr) -> Result<(), R>,
     ) -> Result<TcpStream, ConnectError<R>> {
-        let addresses = self.resolve().await.map_err(ConnectError::Resolve)?;
+        let proxy = self.proxy.as_ref().filter(|it| it.serves(self.host));
+        let addresses = match self.resolve().await {
+            // Often only the proxy can resolve outside names.
+            Err(_) if proxy.is_some() => Vec::new(),
+            found => found.map_err(ConnectError::Resolve)?,
+        };
         for address in &addresses {
             check(address.ip()).map_err(|reason| ConnectError::Refused(address.ip(), reason))?;
+        }
+        if let Some(proxy) = proxy {
+            let tunnel = within(self.step_timeout, proxy.tunnel(self.host, self.port)).await;
+            let explain = |it: io::Error| io::Error::new(it.kind(), format!("HTTP proxy: {it}"));
+            return tunnel.map_err(explain).map_err(ConnectError::Connect);
         }
         let mut last = io::ErrorKind::AddrNotAvailable.into();
         for address in addresses {

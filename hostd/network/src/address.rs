@@ -194,6 +194,8 @@ pub struct Management {
     state: watch::Receiver<ManagementState>,
     progress: watch::Receiver<Progress>,
     netlink: Netlink,
+    /// Why a static route is missing.
+    route_problem: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -279,6 +281,7 @@ impl Management {
                 state,
                 progress,
                 netlink,
+                route_problem: watch::Sender::default(),
             },
             running,
         ))

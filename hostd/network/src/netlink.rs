@@ -4,6 +4,7 @@
 
 mod devices;
 mod dumps;
+mod routes;
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -17,6 +18,7 @@ use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec};
 
 pub(crate) use self::devices::FdbEntry;
 pub(crate) use self::dumps::Dumps;
+pub use self::routes::StaticRoute;
 
 /// A network link of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -146,7 +146,9 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
     let clock = crate::host::ntp::run(options.clone(), cluster.clone(), host);
     let report = crate::host::network::keep_reporting(management.clone(), cluster.clone(), host);
     let sharing = share_address(management.clone(), cluster.clone(), host);
+    let routing = options.routing.clone().maintain(management.clone());
     let tasks = [
+        spawn(loops.track("routing", routing)),
         spawn(loops.track("clock", clock)),
         power_requests,
         spawn(loops.track("network report", report)),

@@ -3,6 +3,8 @@
 //! They are not in `host.toml`, because an older version refuses unknown keys there and could not
 //! start after a rollback.
 
+pub(crate) mod routing;
+
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,6 +14,7 @@ use api::{ApiError, ErrorCode};
 use tokio::sync::watch;
 use tracing::error;
 
+use self::routing::Routing;
 use crate::config::{ConfigError, write_durably};
 
 /// The current options, and the clock status that results from them. Clones share both.
@@ -21,22 +24,19 @@ pub struct Options {
     file: Option<PathBuf>,
     pub(super) values: watch::Sender<HostOptions>,
     pub(super) clock: watch::Sender<HostClock>,
+    pub(crate) routing: Routing,
 }
 
 impl Options {
     /// Reads the options from the state directory.
     pub fn open(state: &Path) -> Result<Self, ConfigError> {
         let file = state.join("options.toml");
-        let values = match fs::read_to_string(&file) {
-            Ok(text) => toml::from_str(&text)
-                .map_err(|error| ConfigError::Parse(file.clone(), Box::new(error)))?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HostOptions::default(),
-            Err(error) => return Err(ConfigError::Read(file, error)),
-        };
+        let values = read(&file)?;
         switch_vhost_net(&values);
         Ok(Self {
             file: Some(file),
             values: watch::Sender::new(values),
+            routing: Routing::open(state)?,
             ..Self::default()
         })
     }
@@ -71,6 +71,14 @@ impl Options {
             time: Some(api::units::Millis::now()),
             ..self.clock.borrow().clone()
         }
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned + Default>(file: &Path) -> Result<T, ConfigError> {
+    match fs::read_to_string(file) {
+        Ok(text) => toml::from_str(&text).map_err(|it| ConfigError::Parse(file.into(), it.into())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        Err(error) => Err(ConfigError::Read(file.into(), error)),
     }
 }
 
@@ -128,6 +136,19 @@ mod tests {
         HostOptions {
             ntp_servers: servers.iter().map(|&server| server.into()).collect(),
             ..HostOptions::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn routing_is_saved_only_if_the_host_keeps_its_quorum() {
+        let state = tempfile::tempdir().unwrap();
+        let open = || Options::open(state.path()).unwrap().routing;
+        let mut wanted = open().get().await;
+        wanted.routes.push("10.5.0.0/16=192.0.2.1".into());
+        for has_quorum in [false, true] {
+            let result = open().set(&wanted, None, async { has_quorum }).await;
+            assert_eq!(result.is_ok(), has_quorum);
+            assert_eq!(open().get().await == wanted, has_quorum);
         }
     }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api::client::connector::{ConnectError, Connection, Connector, Stream};
+use api::client::connector::{ConnectError, Connection, Connector, Proxy, Stream};
 use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -116,7 +116,7 @@ impl Client<'_> {
         &self,
         request: Request<Body>,
     ) -> Result<Response<ResponseBody>, ClientError> {
-        let tcp = self.connect().await?;
+        let tcp = self.connect(Proxy::of_host()).await?;
         let stream: Box<dyn Stream> = match self.tls {
             Some(tls) => {
                 let connector = self.connector();
@@ -138,13 +138,15 @@ impl Client<'_> {
         Ok(response.unwrap_or(Err(TransferError::Timeout))?)
     }
 
-    /// Connects only to addresses that were checked, so a changing DNS answer has no effect.
-    pub(crate) async fn connect(&self) -> Result<TcpStream, ClientError> {
+    /// Checks the server's addresses, and connects.
+    pub(crate) async fn connect(&self, proxy: Option<Proxy>) -> Result<TcpStream, ClientError> {
         let check = |address| match self.addresses {
             Addresses::AllowedBy(policy) => policy.check_here(address),
             Addresses::Any => Ok(()),
         };
-        Ok(self.connector().tcp(check).await?)
+        let mut connector = self.connector();
+        connector.proxy = proxy;
+        Ok(connector.tcp(check).await?)
     }
 
     fn connector(&self) -> Connector<'_> {

@@ -77,6 +77,16 @@ fn drivers_consoles_and_limits_suit_a_server() -> Result<()> {
         })
         .await?;
 
+        let gateway = api
+            .host_network_get(host)
+            .await?
+            .gateway
+            .context("no gateway")?;
+        let mut routing = api.host_routing_get(host).await?;
+        routing.routes.push(format!("203.0.113.0/24={gateway}"));
+        api.host_routing_set(host, &routing).await?;
+        ensure!(agent.read("/proc/net/route")?.contains("007100CB"));
+
         for disable_vhost_net in [true, false] {
             let options = HostOptions {
                 disable_vhost_net,

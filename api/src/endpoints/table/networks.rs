@@ -1,7 +1,7 @@
 //! Endpoints for networks, security groups and routers.
 
 use crate::endpoints::Removal;
-use crate::host_network::{HostNetwork, HostNetworkSet};
+use crate::host_network::{HostNetwork, HostNetworkSet, HostRouting};
 use crate::network_services::{
     PortForward, PortForwardUpdate, Reservation, ReservationUpdate, Vpn, VpnClient,
     VpnClientCreate, VpnClientCreated, VpnSet,
@@ -104,6 +104,10 @@ endpoints! {
     host_network_test(host): hosts Get "/hosts/{host}/network/test", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<VerificationReport>;
     /// Applies network settings to a host, which reverts them unless they are confirmed in time.
     host_network_set(host): hosts Put "/hosts/{host}/network", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostNetworkSet> => 200 Json<HostNetwork>;
+    /// Returns a host's static routes and HTTP proxy.
+    host_routing_get(host): hosts Get "/hosts/{host}/routing", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostRouting>;
+    /// Replaces a host's static routes and HTTP proxy. Routes that cost the host its quorum are refused.
+    host_routing_set(host): hosts Put "/hosts/{host}/routing", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostRouting> => 200 Json<HostRouting>;
     /// Saves a pending network change. Fails with `not_ready` until the change is in effect.
     host_network_confirm(host): hosts Post "/hosts/{host}/network/confirm", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostNetwork>;
     /// Connects a NIC to another network. The VM may be running.

@@ -133,6 +133,7 @@ const ENTRIES: &[Bound] = &[
     entries("GroupSpec", "external", 64).measured_by(distinct).code(Exhausted),
     entries("GroupSpec", "members", 1000).code(Exhausted),
     entries("HostOptions", "ntp_servers", host_options::NTP_SERVERS_MAX).checked_by_handler(),
+    entries("HostRouting", "no_proxy routes", 64),
     entries("ImportMappings", "datastores folders names networks", PLAN_VMS_MAX).hint("remove some entries, or divide the VMs among several plans"),
     // A VM can be listed by its ID, its name on the source and its name here.
     entries("ImportPlanCutover ImportPlanCutoverCancel ImportPlanRetry ImportPlanRollback ImportPlanStart", "vms", 3 * PLAN_VMS_MAX).measured_by(distinct).hint("list only VMs of the plan"),
@@ -226,6 +227,7 @@ const TOKENS: &[Bound] = &[
     token("DomainJoin", "name"),
     token("FloatingIpCreate PortForward PortForwardUpdate Reservation ReservationUpdate RouterGateway", "address"),
     token("DesiredNic FloatingIpCreate FloatingIpUpdate NicSpec Reservation", "mac"),
+    token("HostRouting", "http_proxy no_proxy.* routes.*"),
     token("ImageCreate", "sha256"),
     token("ImportSourceCreate ImportSourceUpdate", "fingerprint"),
     token("Iscsi", "mutual_secret mutual_user portal portals.* secret target user"),

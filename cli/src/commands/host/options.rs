@@ -1,10 +1,10 @@
-//! `lqx host options` and `lqx host clock`.
+//! `lqx host options`, `lqx host routing` and `lqx host clock`.
 
 use api::client::Client;
 use api::names::Ref;
 use clap::Args;
 
-use crate::args::CommaList;
+use crate::args::{Clearable, CommaList};
 use crate::failure::Failure;
 use crate::output::{Details, Output, time, yes_no};
 
@@ -18,6 +18,21 @@ pub(crate) struct Options {
     /// Whether the host kernel processes the packets of VMs that start from now on
     #[arg(long, value_name = "BOOL")]
     vhost_net: Option<bool>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Routing {
+    /// Host name or ID
+    host: Ref,
+    /// All static IPv4 routes; empty for none
+    #[arg(long, value_name = "SUBNET=GATEWAY,...")]
+    routes: Option<CommaList<String>>,
+    /// Proxy for downloads, S3, webhooks and single sign-on; empty for none
+    #[arg(long, value_name = "URL")]
+    http_proxy: Option<Clearable<String>>,
+    /// Domains and IP addresses to reach without the proxy
+    #[arg(long, value_name = "SERVER,...")]
+    no_proxy: Option<CommaList<String>>,
 }
 
 pub(super) async fn run(client: &Client, change: Options, output: Output) -> Result<(), Failure> {
@@ -53,4 +68,21 @@ pub(super) async fn clock(client: &Client, host: &Ref, output: Output) -> Result
     );
     details.each("Source", sources).conditions(&clock.condition);
     output.object(&clock, details)
+}
+
+pub(super) async fn routing(client: &Client, set: Routing, output: Output) -> Result<(), Failure> {
+    let before = client.host_routing_get(&set.host).await?;
+    let mut routing = before.clone();
+    routing.routes = set.routes.map_or(routing.routes, |it| it.0);
+    routing.http_proxy = set.http_proxy.map_or(routing.http_proxy, |it| it.0);
+    routing.no_proxy = set.no_proxy.map_or(routing.no_proxy, |it| it.0);
+    if routing != before {
+        client.host_routing_set(&set.host, &routing).await?;
+    }
+    let mut details = Details::default();
+    details
+        .each("Route", &routing.routes)
+        .add("Proxy", routing.http_proxy.as_deref().unwrap_or("none"))
+        .joined("No proxy for", &routing.no_proxy);
+    output.object(&routing, details)
 }

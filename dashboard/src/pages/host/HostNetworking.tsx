@@ -14,6 +14,7 @@ import { InfoDialog } from "~/ui/Dialog";
 import { Notice } from "~/ui/Notice";
 import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
+import { HostRoutingCard } from "./HostRoutingCard";
 
 const nicColumns: Column<NicStatus>[] = [
   nameColumn,
@@ -139,6 +140,7 @@ export function HostNetworking({ host }: { host: Host }) {
               empty="The host reports no NICs."
             />
           </Card>
+          <HostRoutingCard host={host} />
         </>
       )}
     </QueryView>

@@ -165,6 +165,7 @@ impl Client {
         let mut connector = Connector::new(host, port, IDLE_TIMEOUT);
         connector.connect_timeout = CONNECT_TIMEOUT;
         connector.addresses_max = 8;
+        connector.proxy = api::client::connector::Proxy::of_host();
         let tcp = connector.tcp(&*self.check_address).await?;
         tcp.set_nodelay(true)?;
         // Ends an upload that the server has stopped acknowledging.

@@ -18,7 +18,7 @@ use tracing::warn;
 use super::ipv6::ManagementIpv6;
 use super::{Management, ManagementState, Phase, Wanted, validate};
 use crate::bridge::BridgeError;
-use crate::netlink::{Link, Netlink};
+use crate::netlink::{Link, Netlink, NetlinkError, StaticRoute};
 use crate::{exposure, host, lldp, names};
 
 /// Picks up NICs that appear late, and retries failures.
@@ -256,8 +256,17 @@ impl Management {
         let unconfirmed = self.progress.borrow().unconfirmed;
         let reused = "no DHCP server answers; the host uses the address of its last lease";
         problem
+            .or_else(|| self.route_problem.borrow().clone())
             .or_else(|| self.wanted.borrow().reverted.clone())
             .or_else(|| unconfirmed.then(|| reused.to_owned()))
+    }
+
+    /// Replaces the static routes. Linux drops a route with the address that reaches its gateway,
+    /// so call this again after the addresses have changed.
+    pub async fn set_routes(&self, routes: &[StaticRoute]) -> Result<(), NetlinkError> {
+        let result = self.netlink.set_routes(routes).await;
+        (self.route_problem).send_replace(result.as_ref().err().map(ToString::to_string));
+        result
     }
 
     /// The settings and the live status of the NICs.

@@ -9,12 +9,12 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteProtocol, RouteScope};
+use netlink_packet_route::route::{RouteAttribute, RouteProtocol, RouteScope};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::Ipv4Net;
 use super::options::Route;
-use crate::netlink::Dumps;
+use crate::netlink::{Dumps, StaticRoute};
 
 /// The kernel refused.
 #[derive(Debug, thiserror::Error)]
@@ -301,15 +301,7 @@ impl Kernel {
             .into_iter()
             .filter(|it| it.attributes.contains(&RouteAttribute::Oif(index)));
         let routes = over_link.filter_map(|route| {
-            let (mut to, mut via) = (Ipv4Addr::UNSPECIFIED, Ipv4Addr::UNSPECIFIED);
-            for attribute in route.attributes {
-                match attribute {
-                    RouteAttribute::Destination(RouteAddress::Inet(address)) => to = address,
-                    RouteAttribute::Gateway(RouteAddress::Inet(address)) => via = address,
-                    _ => {}
-                }
-            }
-            let to = ipnet::Ipv4Net::new(to, route.header.destination_prefix_length).ok()?;
+            let StaticRoute { to, via } = StaticRoute::of(&route)?;
             Some((route.header.protocol, (to, via)))
         });
         Ok(routes.collect())

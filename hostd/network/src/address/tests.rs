@@ -4,6 +4,7 @@ mod cables;
 mod fallback;
 mod health;
 mod moves;
+mod routes;
 mod servers;
 
 use tokio::time::sleep;

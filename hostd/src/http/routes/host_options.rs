@@ -1,5 +1,6 @@
-//! A host's options and clock. Requests are forwarded to the host that they name.
+//! A host's options, routing and clock. Requests are forwarded to the host that they name.
 
+use api::host_network::HostRouting;
 use api::host_options::HostOptions;
 use api::{ApiError, ErrorCode};
 
@@ -36,4 +37,19 @@ pub(super) async fn host_options_set(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn host_clock_get(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&store(&call)?.clock(), None)
+}
+
+pub(super) async fn host_routing_get(call: Call) -> Result<Reply, ApiError> {
+    Reply::json(&store(&call)?.routing.get().await, None)
+}
+
+pub(super) async fn host_routing_set(call: Call) -> Result<Reply, ApiError> {
+    let wanted: HostRouting = call.body()?;
+    options::routing::parse(&wanted)?;
+    let (store, cluster) = (store(&call)?, call.context.cluster()?);
+    call.note(&here(&call)?, "ok").await?;
+    let has_quorum = async { cluster.linearizable().await.is_ok() };
+    let management = call.context.system.management();
+    store.routing.set(&wanted, management, has_quorum).await?;
+    Reply::json(&wanted, None)
 }

@@ -243,7 +243,7 @@ pub(crate) async fn connect(
         idle_timeout: lookup_timeout,
         ..client(url, host, None, policy)?
     };
-    let tcp = client.connect().await;
+    let tcp = client.connect(None).await;
     tcp.map_err(|error| DownloadError::new(url, error))
 }
 

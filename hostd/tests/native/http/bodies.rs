@@ -80,6 +80,10 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("host_zone_set", json!({"zone": "rack-1"})),
         ("reserve_set", json!({"hosts": 2})),
         ("host_kernel_settings_set", json!({"settings": []})),
+        (
+            "host_routing_set",
+            json!({"routes": ["10.5.0.0/16=192.0.2.1"]}),
+        ),
         ("host_options_set", json!({"ntp_servers": ["192.0.2.1"]})),
         ("placement_set", json!({"placement": "pack"})),
         ("balancing_set", json!({"mode": "recommend"})),

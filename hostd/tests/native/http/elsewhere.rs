@@ -94,6 +94,22 @@ async fn questions_to_a_guest_are_passed_on_as_who_asked_them() {
 }
 
 #[tokio::test]
+async fn routing_is_checked_and_stored_by_the_host_that_it_names() {
+    let (_here, _there, admin, _) = pair().await;
+    let mut routing = admin.host_routing_get("beta").await.unwrap();
+    routing.routes = vec!["10.5.0.0/16=192.0.2.1".into()];
+    routing.http_proxy = Some("http://proxy.example:3128".into());
+    admin.host_routing_set("beta", &routing).await.unwrap();
+    for subnet in ["10.5.0.0/16", "10.6.0.1/16", "0.0.0.0/0", "x"] {
+        let mut invalid = routing.clone();
+        invalid.routes.push(format!("{subnet}=192.0.2.2"));
+        let error = admin.host_routing_set("beta", &invalid).await.unwrap_err();
+        assert_eq!(error.code(), Some(ErrorCode::Invalid), "{subnet}");
+    }
+    assert_eq!(admin.host_routing_get("beta").await.unwrap(), routing);
+}
+
+#[tokio::test]
 async fn options_are_stored_by_the_host_that_they_name() {
     let (_here, _there, admin, _) = pair().await;
     let mut options = admin.host_options_get("beta").await.unwrap();
