@@ -25,8 +25,6 @@ export const paths = {
   backups: "/backups",
   backupsTab: (tab: string) => `/backups/${tab}`,
   siteRecovery: "/site-recovery",
-  siteRecoveryTab: (tab: string) => `/site-recovery/${tab}`,
-  recoveryPlan: (plan: string) => `/site-recovery/plans/${encodeURIComponent(plan)}`,
   networks: "/networks",
   network: (network: string) => `/networks/${encodeURIComponent(network)}`,
   securityGroups: "/security-groups",

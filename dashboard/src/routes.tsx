@@ -25,9 +25,6 @@ const BackupsPage = lazy(async () => ({
 const SiteRecoveryPage = lazy(async () => ({
   default: (await import("~/pages/sites/SiteRecoveryPage")).SiteRecoveryPage,
 }));
-const RecoveryPlanPage = lazy(async () => ({
-  default: (await import("~/pages/sites/RecoveryPlanPage")).RecoveryPlanPage,
-}));
 const ImportsPage = lazy(async () => ({
   default: (await import("~/pages/imports/ImportsPage")).ImportsPage,
 }));
@@ -117,10 +114,7 @@ export function Routes() {
       <Route path={paths.volumes} component={VolumesPage} />
       <Route path={paths.images} component={ImagesPage} />
       <Route path="/backups/:tab?">{({ tab }) => <BackupsPage tab={tab} />}</Route>
-      <Route path="/site-recovery/plans/:id">
-        {({ id }) => <RecoveryPlanPage id={decodeURIComponent(id)} />}
-      </Route>
-      <Route path="/site-recovery/:tab?">{({ tab }) => <SiteRecoveryPage tab={tab} />}</Route>
+      <Route path="/site-recovery/*?" component={SiteRecoveryPage} />
       <Route path={paths.networks} component={NetworksPage} />
       <Route path="/networks/:id">{({ id }) => <NetworkPage id={decodeURIComponent(id)} />}</Route>
       <Route path={paths.securityGroups} component={SecurityGroupsPage} />

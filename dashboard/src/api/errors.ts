@@ -1,15 +1,19 @@
-import type { ApiError, ErrorCode } from "~/api/generated/schema";
+import type { ApiError, ErrorCode, Remedy, Task } from "~/api/generated/schema";
 import { sentence } from "~/format/text";
 
 /** An error from the API, a failed task or a lost connection. */
 export class RequestError extends Error {
   readonly code: ErrorCode;
   readonly hint: string;
+  readonly remedy?: Remedy | null;
+  readonly task?: Task;
 
-  constructor(error: ApiError) {
+  constructor(error: ApiError, task?: Task) {
     super(sentence(error.message));
     this.code = error.code;
-    this.hint = sentence(error.hint);
+    this.hint = sentence(error.remedy?.text ?? error.hint);
+    this.remedy = error.remedy;
+    this.task = task;
   }
 
   static unreachable() {
@@ -38,10 +42,8 @@ export function hasCode(error: unknown, ...codes: ErrorCode[]) {
 }
 
 export function describeError(error: unknown) {
-  return {
-    message: error instanceof Error ? error.message : String(error),
-    hint: error instanceof RequestError ? error.hint : undefined,
-  };
+  const { hint, remedy, task } = error instanceof RequestError ? error : {};
+  return { message: error instanceof Error ? error.message : String(error), hint, remedy, task };
 }
 
 /** Turns `not_found` into null. */

@@ -84,3 +84,6 @@ export function useNames(operation: Operation) {
   nameIndexes.set(items, names);
   return names;
 }
+
+/** The cluster's name, or else its address. */
+export const useClusterName = () => useApi("cluster_name_get").data?.name ?? location.host;

@@ -1,6 +1,7 @@
 // Reads for site recovery. Rules and plans span projects, so these ignore the selected project.
 
 import { useQuery } from "@tanstack/react-query";
+import type { Site } from "~/api/generated/schema";
 import type { Choice } from "~/ui/choice-fields";
 import { apiIn } from "./client";
 import { ALL_PROJECTS, DEFAULT_PROJECT, type Owned, projectOf } from "./project";
@@ -8,6 +9,8 @@ import { useNames } from "./queries";
 
 /** Sites, replicas and recovery plans change without events. */
 export const SITE_POLLED = { refetchInterval: 3000, staleTime: 0 };
+
+export const isUnreachable = (site?: Site) => site?.condition?.code === "unavailable";
 
 type Named = Owned & { id: string; name: string };
 
@@ -26,14 +29,14 @@ export function useClusterChoices(operation: keyof typeof LISTS) {
   return useChoices(query.data?.items ?? []);
 }
 
-/** The VMs that are replicated to or from a site. Empty until loaded. */
-export function useReplicas(site: string) {
+/** The VMs that are replicated to or from a site, or any site. Empty until loaded. */
+export function useReplicas(site?: string) {
   const query = useQuery({
     queryKey: ["replica_list", ALL_PROJECTS],
     queryFn: () => apiIn(undefined, "replica_list"),
     ...SITE_POLLED,
   });
-  const replicas = query.data?.items.filter((replica) => replica.site === site) ?? [];
+  const replicas = query.data?.items.filter((replica) => !site || replica.site === site) ?? [];
   return replicas.map((replica) => ({ ...replica, id: replica.vm }));
 }
 

@@ -4,8 +4,9 @@ import { hasCode, RequestError } from "./errors";
 
 const RETRY_MS = 2000;
 
-export function taskError({ phase }: Task) {
-  return typeof phase === "object" ? new RequestError(phase.failed.error) : undefined;
+export function taskError(task: Task) {
+  const { phase } = task;
+  return typeof phase === "object" ? new RequestError(phase.failed.error, task) : undefined;
 }
 
 /** Waits for the tasks named in an API response, if any. Throws the error of a failed task. */

@@ -1,6 +1,7 @@
 import { ChevronRightIcon } from "lucide-react";
 import { type ReactNode, useEffect } from "react";
 import { Link } from "wouter";
+import { useClusterName } from "~/api/queries";
 
 interface PageProps {
   title: string;
@@ -12,9 +13,10 @@ interface PageProps {
 }
 
 export function Page({ title, description, parent, status, actions, children }: PageProps) {
+  const cluster = useClusterName();
   useEffect(() => {
-    document.title = `${title} · limiquantix`;
-  }, [title]);
+    document.title = `${title} · ${cluster} · limiquantix`;
+  }, [title, cluster]);
   return (
     <div className="page">
       <header className="page-header">

@@ -7,6 +7,8 @@ const TONES: Record<string, Tone> = {
   ready: "success",
   up: "success",
   done: "success",
+  succeeded: "success",
+  cancelled: "neutral",
   rolled_back: "neutral",
   halted: "danger",
   stopped: "neutral",

@@ -1,16 +1,16 @@
 import { api } from "~/api/client";
 import type { Task } from "~/api/generated/schema";
-import { POLLED, useAllowed, useApi, useNames } from "~/api/queries";
+import { useApi, useNames } from "~/api/queries";
 import { taskError } from "~/api/tasks";
 import { taskLabel } from "~/format/labels";
 import { formatDateTime, formatDuration } from "~/format/time";
 import { Properties } from "~/ui/Card";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { ProgressBar } from "~/ui/Meter";
-import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
 import { migrationProperties } from "./MigrationDialog";
 import { OBJECT_KINDS, ObjectLink } from "./ObjectLink";
+import { PhaseStatus } from "./PhaseStatus";
 import { ActionButton } from "./actions";
 import { createdColumn } from "./columns";
 import { hostColumn, SubjectName, userColumn } from "./history-columns";
@@ -19,13 +19,15 @@ import { track } from "./track";
 
 export const taskTitle = (task: Task) => task.title ?? taskLabel(task.kind);
 
-const briefColumns: Column<Task>[] = [
+type Row = Task & { depth?: number };
+
+const briefColumns: Column<Row>[] = [
   { header: "Task", phoneWidth: "auto", cell: (task) => <TaskLink task={task} /> },
   { header: "Object", phoneWidth: "30%", cell: (task) => <TaskObject task={task} /> },
   { header: "Status", width: 150, phoneWidth: 112, cell: (task) => <TaskStatus task={task} /> },
 ];
 
-const columns: Column<Task>[] = [
+const columns: Column<Row>[] = [
   ...briefColumns,
   hostColumn,
   userColumn,
@@ -41,7 +43,7 @@ export function TaskTable({ tasks }: { tasks: Task[] }) {
   return (
     <Table
       label="Tasks"
-      rows={tasks}
+      rows={nested(tasks)}
       columns={columns}
       rowKey={(task) => task.id}
       empty="No tasks to show."
@@ -49,9 +51,20 @@ export function TaskTable({ tasks }: { tasks: Task[] }) {
   );
 }
 
-function TaskLink({ task }: { task: Task }) {
+/** Puts running tasks first, and each task's steps below it in their order. */
+function nested(tasks: Task[]) {
+  const children = new Map(tasks.map(({ id }) => [id, [] as Task[]]));
+  const roots: Task[] = [];
+  for (const task of tasks) (children.get(task.parent ?? "") ?? roots).push(task);
+  const rows = (list: Task[] = [], depth = 0): Row[] =>
+    list.flatMap((it) => [{ ...it, depth }, ...rows(children.get(it.id)?.reverse(), depth + 1)]);
+  return rows(roots.sort((a, b) => Number(!!a.ended_at) - Number(!!b.ended_at)));
+}
+
+function TaskLink({ task }: { task: Row }) {
+  const open = () => openDialog(<TaskDialog task={task} />);
   return (
-    <button type="button" className="link" onClick={() => openDialog(<TaskDialog task={task} />)}>
+    <button type="button" className="link" data-depth={task.depth || undefined} onClick={open}>
       {taskTitle(task)}
     </button>
   );
@@ -77,25 +90,13 @@ function BackupObject({ task: { kind, object } }: { task: Task }) {
   return useNames(list).get(object) ?? <code className="muted">{object.slice(-8)}</code>;
 }
 
-function TaskStatus({ task }: { task: Task }) {
-  if (task.cancelling) return <Status tone="warning">Cancelling</Status>;
-  if (task.phase === "running" && task.kind === "cluster_update")
-    return <UpdateStatus task={task} />;
-  if (task.phase === "running")
-    return <ProgressBar label="Task progress" percent={task.progress} />;
-  return task.phase === "succeeded" ? (
-    <Status tone="success">Succeeded</Status>
-  ) : (
-    <Status tone="danger">Failed</Status>
-  );
+export function taskPhase(task: Task) {
+  const flag = (["cancelled", "cancelling", "paused"] as const).find((it) => task[it]);
+  return flag ?? (typeof task.phase === "string" ? task.phase : "failed");
 }
 
-/** The API reports the task of a paused update as running. */
-function UpdateStatus({ task }: { task: Task }) {
-  const enabled = useAllowed()("cluster_update_get");
-  const update = useApi("cluster_update_get", {}, { ...POLLED, enabled }).data;
-  if (update?.task === task.id && update.phase === "paused")
-    return <Status tone="warning">Paused</Status>;
+function TaskStatus({ task }: { task: Task }) {
+  if (taskPhase(task) !== "running") return <PhaseStatus phase={taskPhase(task)} />;
   return <ProgressBar label="Task progress" percent={task.progress} />;
 }
 

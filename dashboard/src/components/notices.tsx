@@ -3,29 +3,28 @@ import { describeError } from "~/api/errors";
 import type { Condition } from "~/api/generated/schema";
 import { sentence } from "~/format/text";
 import { Notice } from "~/ui/Notice";
+import { type Problem, RemedyButton } from "./RemedyButton";
 
 export function ErrorNotice({ error, action }: { error: unknown; action?: ReactNode }) {
   if (!error) return null;
-  const { message, hint } = describeError(error);
+  const { message, hint, remedy, task } = describeError(error);
+  action ??= <RemedyButton remedy={remedy} object={task?.object} message={message} />;
   return (
-    <Notice tone="danger" title={message} action={action}>
+    <Notice tone={task?.cancelled ? "neutral" : "danger"} title={message} action={action}>
       {hint}
     </Notice>
   );
 }
 
-export function ConditionNotice({
-  condition,
-  name,
-}: {
-  condition?: Condition | null;
-  name?: string;
-}) {
+type ConditionProps = Problem & { condition?: Condition | null; name?: string };
+
+export function ConditionNotice({ condition, name, ...problem }: ConditionProps) {
   if (!condition) return null;
   const cause = sentence(condition.cause);
+  const action = <RemedyButton {...problem} message={cause} />;
   return (
-    <Notice tone="warning" title={name ? `${name}: ${cause}` : cause}>
-      {sentence(condition.next)}
+    <Notice tone="warning" title={name ? `${name}: ${cause}` : cause} action={action}>
+      {sentence(problem.remedy?.text ?? condition.next)}
     </Notice>
   );
 }

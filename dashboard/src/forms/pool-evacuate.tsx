@@ -51,7 +51,7 @@ const columns: Column<PoolContent>[] = [
   { header: "Details", kind: "wrap", cell: details },
 ];
 
-function PoolEvacuateForm({ pool }: { pool: Pool }) {
+export function PoolEvacuateForm({ pool }: { pool: Pool }) {
   const others = useItems("pool_list").filter(({ id }) => id !== pool.id);
   const { values, bind } = useForm({ to: "", drop_snapshots: false });
   const request = { pool: pool.id, body: values };
@@ -60,7 +60,7 @@ function PoolEvacuateForm({ pool }: { pool: Pool }) {
     <FormDialog
       wide
       title={`Evacuate ${pool.name}`}
-      description="Moves all volumes and VM state to another pool. VMs keep running."
+      description="Moves volumes and VM state to another pool. The plan below shows what would stay, and any VM that must stop first."
       submit="Evacuate"
       danger={values.drop_snapshots}
       onSubmit={() => api("pool_evacuate", request)}

@@ -1,5 +1,5 @@
 import { api } from "~/api/client";
-import type { RecoveryPlan, RecoveryPlanSpec } from "~/api/generated/schema";
+import type { RecoveryPlan, RecoveryPlanSpec, Replica } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { useChoices, useClusterChoices, useReplicas } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
@@ -13,56 +13,25 @@ import { type Binding, useForm } from "~/ui/use-form";
 import { NameField } from "./checked-fields";
 import { ReplicaSelectionField, whyNotSelected } from "./replica-selection";
 
+const HINTS = {
+  networks: "By default, networks match by name.",
+  pools: "By default, pools match by name. * stands for local storage and all other pools.",
+  projects: "By default, projects match by name, or else use the default project.",
+  test_networks: "Must be isolated, without NAT or a router. The default is a temporary network.",
+};
 interface Mapping {
-  field: "networks" | "test_networks" | "pools" | "projects" | "addresses";
-  noun: string;
-  hint: string;
-  /** This cluster's objects. Without them, the value is text. */
-  choices?: Choice[];
+  field: keyof typeof HINTS;
+  choices: Choice[];
 }
 
-interface Entry {
-  from: string;
-  to: string;
-}
-
-const toEntries = (map: Record<string, string> = {}): Entry[] =>
-  Object.entries(map).map(([from, to]) => ({ from, to }));
-const toMap = (entries: Entry[]) =>
-  Object.fromEntries(entries.map(({ from, to }) => [from.trim(), to.trim()]));
-
+/** This cluster's objects for each kind of mapping. */
 export function useMappings(): Mapping[] {
   const networks = useClusterChoices("network_list");
   return [
-    {
-      field: "networks",
-      noun: "network",
-      hint: "Unmapped networks match by name.",
-      choices: networks,
-    },
-    {
-      field: "test_networks",
-      noun: "test network",
-      hint: "Must be isolated, without NAT or a router. The default is a temporary network.",
-      choices: networks,
-    },
-    {
-      field: "pools",
-      noun: "pool",
-      hint: "Unmapped pools match by name. Enter * for local storage and all other pools.",
-      choices: namedChoices(useItems("pool_list")),
-    },
-    {
-      field: "projects",
-      noun: "project",
-      hint: "Unmapped projects match by name, or else use the default project.",
-      choices: namedChoices(useItems("project_list")),
-    },
-    {
-      field: "addresses",
-      noun: "address",
-      hint: "Replaces a static address, or a subnet with one of the same size.",
-    },
+    { field: "networks", choices: networks },
+    { field: "pools", choices: namedChoices(useItems("pool_list")) },
+    { field: "projects", choices: namedChoices(useItems("project_list")) },
+    { field: "test_networks", choices: networks },
   ];
 }
 
@@ -75,17 +44,23 @@ export function RecoveryPlanForm({ plan }: { plan?: RecoveryPlan }) {
     site: spec?.site ?? ((sites.length === 1 && sites[0]?.id) || ""),
     vms: spec?.vms?.length ? spec.vms : undefined,
     groups: spec?.start_order?.map(({ vms }) => ({ vms: vms ?? [] })) ?? [],
-    networks: toEntries(spec?.networks),
-    test_networks: toEntries(spec?.test_networks),
-    pools: toEntries(spec?.pools),
-    projects: toEntries(spec?.projects),
-    addresses: toEntries(spec?.addresses),
+    networks: spec?.networks ?? {},
+    test_networks: spec?.test_networks ?? {},
+    pools: spec?.pools ?? {},
+    projects: spec?.projects ?? {},
+    addresses: Object.entries(spec?.addresses ?? {}).map(([from, to]) => ({ from, to })),
   });
-  const choices = useChoices(useReplicas(values.site));
+  const replicas = useReplicas().filter(({ site }) => site === values.site);
+  const choices = useChoices(replicas);
   const isInPlan = (vm: string) => values.vms?.includes(vm) ?? true;
   const grouped = new Set(values.groups.flatMap(({ vms }) => vms));
   const groupChoices = (own: string[]) =>
     choices.filter(({ value }) => isInPlan(value) && (own.includes(value) || !grouped.has(value)));
+
+  function checkUnique(text: string, finished: boolean) {
+    const uses = values.addresses.filter(({ from }) => from && from.trim() === text.trim());
+    return finished && uses.length > 1 ? "This address is mapped twice." : undefined;
+  }
 
   function save() {
     const body: RecoveryPlanSpec = {
@@ -95,9 +70,11 @@ export function RecoveryPlanForm({ plan }: { plan?: RecoveryPlan }) {
       start_order: values.groups
         .map(({ vms }) => ({ vms: vms.filter(isInPlan) }))
         .filter(({ vms }) => vms.length > 0),
+      addresses: Object.fromEntries(values.addresses.map((it) => [it.from.trim(), it.to.trim()])),
       revision: plan?.revision,
     };
-    for (const { field } of mappings) body[field] = toMap(values[field]);
+    for (const { field } of mappings)
+      body[field] = Object.fromEntries(Object.entries(values[field]).filter(([, to]) => to));
     return plan
       ? api("recovery_plan_update", { plan: plan.id, body })
       : api("recovery_plan_create", { body });
@@ -136,35 +113,45 @@ export function RecoveryPlanForm({ plan }: { plan?: RecoveryPlan }) {
           )}
         </ListEditor>
       </fieldset>
-      {mappings.map((mapping) => (
-        <MappingEditor key={mapping.field} mapping={mapping} {...bind(mapping.field)} />
+      {mappings.map((it) => (
+        <MappingFields key={it.field} {...it} replicas={replicas} {...bind(it.field)} />
       ))}
+      <fieldset>
+        <legend>Addresses</legend>
+        <small>Replaces a static address, or a subnet with one of the same size.</small>
+        <ListEditor noun="address mapping" blank={{ from: "", to: "" }} {...bind("addresses")}>
+          {({ bind }) => (
+            <FieldRow>
+              <TextField label="At the other site" check={checkUnique} {...bind("from")} />
+              <TextField label="At this site" {...bind("to")} />
+            </FieldRow>
+          )}
+        </ListEditor>
+      </fieldset>
     </FormDialog>
   );
 }
 
-function MappingEditor({ mapping, ...binding }: { mapping: Mapping } & Binding<Entry[]>) {
-  const { field, noun, hint, choices } = mapping;
-  function checkUnique(text: string, finished: boolean) {
-    const uses = binding.value.filter(({ from }) => from && from.trim() === text.trim());
-    return finished && uses.length > 1 ? `This ${noun} is mapped twice.` : undefined;
-  }
+type MappingProps = Mapping & Binding<Record<string, string>> & { replicas: Replica[] };
+
+/** A list for each name that the VMs use or the plan maps. Names are compared ignoring case. */
+function MappingFields({ field, choices, replicas, value, onChange }: MappingProps) {
+  const used = replicas.flatMap(({ uses }) => uses?.[field.replace("test_", "")] ?? []);
+  const names = [...used, ...(field === "pools" ? ["*"] : []), ...Object.keys(value)];
   return (
     <fieldset>
       <legend>{humanize(field)}</legend>
-      <small>{hint}</small>
-      <ListEditor noun={`${noun} mapping`} blank={{ from: "", to: "" }} {...binding}>
-        {({ bind }) => (
-          <FieldRow>
-            <TextField label="At the other site" check={checkUnique} {...bind("from")} />
-            {choices ? (
-              <SelectField label="At this site" choices={choices} {...bind("to")} />
-            ) : (
-              <TextField label="At this site" {...bind("to")} />
-            )}
-          </FieldRow>
-        )}
-      </ListEditor>
+      <small>{names.length > 0 ? HINTS[field] : "No received VM uses any."}</small>
+      {[...new Map(names.map((it) => [it.toLowerCase(), it])).values()].map((from) => (
+        <SelectField
+          key={from}
+          label={`${humanize(field.slice(0, -1))} for ${from}`}
+          none="Default"
+          choices={choices}
+          value={value[from] ?? ""}
+          onChange={(to) => onChange({ ...value, [from]: to })}
+        />
+      ))}
     </fieldset>
   );
 }

@@ -1,11 +1,13 @@
-import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
-import type { RecoveryPlan, RecoveryStart, ReplicaRole } from "~/api/generated/schema";
-import { useChoices, useReplicas } from "~/api/sites";
+import type { RecoveryPlan, RecoveryStart, Replica } from "~/api/generated/schema";
+import { useApi, useClusterName } from "~/api/queries";
+import { useChoices, useReplicas, isUnreachable, SITE_POLLED } from "~/api/sites";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
+import { RemedyButton } from "~/components/RemedyButton";
+import type { Action } from "~/components/actions";
 import { WarningList } from "~/components/notices";
-import { sentence } from "~/format/text";
-import { paths } from "~/paths";
+import { sentence, shortList } from "~/format/text";
+import { formatDateTime } from "~/format/time";
 import { FieldRow } from "~/ui/Field";
 import { Notice } from "~/ui/Notice";
 import { Checkbox, RadioCards } from "~/ui/choice-fields";
@@ -14,40 +16,58 @@ import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
 import { ReplicaSelectionField, type VmSelection, whyNotSelected } from "./replica-selection";
 
-export const RUN_LABELS = { test: "Test", failover: "Fail over", failback: "Fail back" };
-export type RunKind = keyof typeof RUN_LABELS;
+const RUN_LABELS = { test: "Test", failover: "Fail over", failback: "Fail back" };
+type RunKind = keyof typeof RUN_LABELS;
 
 const DESCRIPTIONS: Record<RunKind, string> = {
   test: "Starts copies of the VMs on an isolated network. Replication continues.",
   failover: "Starts the other site's VMs here, from their standbys.",
   failback:
-    "Backs up this cluster's outdated copies, shuts the VMs down at the other site, and starts them here. Choose Reverse replication at the other site first.",
+    "Backs up this cluster's outdated copies, shuts the VMs down at the other site, and starts them here.",
 };
-const MODES = [
-  {
-    value: "planned",
-    label: "Planned",
-    detail: "The VMs shut down at the other site and send their last changes. No data is lost.",
-  },
-  {
-    value: "unplanned",
-    label: "Unplanned",
-    detail: "Uses received recovery points, without contacting the other site.",
-  },
-];
+const PLANNED = "The VMs shut down at the other site and send their last changes. No data is lost.";
 
-export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) {
-  const roles: ReplicaRole[] =
-    kind === "failback" ? ["standby", "failed_over", "saving"] : ["standby"];
-  const listed = plan.spec.vms ?? [];
-  const choices = useChoices(
-    useReplicas(plan.spec.site).filter(
-      ({ vm, role }) => roles.includes(role) && (listed.length === 0 || listed.includes(vm)),
-    ),
+export const isAway = ({ home, role }: Replica) =>
+  !!home && ["standby", "failed_over", "saving"].includes(role);
+
+export const runPlanAction = (plan: RecoveryPlan | undefined, kind: RunKind): Action => ({
+  label: RUN_LABELS[kind],
+  operation: `recovery_plan_${kind}`,
+  whyNot: plan?.selected_vms.length ? undefined : "This needs a plan with VMs to recover.",
+  dialog: plan && <RecoveryRunForm plan={plan} kind={kind} />,
+});
+
+export function PlanProblems({ plan }: { plan: RecoveryPlan }) {
+  return plan.causes?.map(({ vms, message, remedy }) => (
+    <Notice
+      key={message}
+      tone="warning"
+      title={sentence(remedy?.text ?? message)}
+      action={<RemedyButton variant="primary" remedy={remedy} object={plan.id} />}
+    >
+      {vms.length > 0 && `Plan ${plan.name} cannot recover ${shortList(vms, 10)}.`}
+    </Notice>
+  ));
+}
+
+function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) {
+  const site = useApi("site_list", {}, SITE_POLLED).data?.items.find(
+    ({ id }) => id === plan.spec.site,
   );
+  const replicas = useReplicas(plan.spec.site)
+    .filter((it) => plan.selected_vms.includes(it.vm))
+    .filter((it) => (kind === "failback" ? isAway(it) : it.role === "standby"));
+  const choices = useChoices(replicas);
+  const disabled = isUnreachable(site);
+  const detail = disabled ? `Not possible, because ${site?.name} is unreachable.` : PLANNED;
+  const modes = [
+    { value: "planned", label: "Planned", detail, disabled },
+    { value: "unplanned", label: "Unplanned", detail: "Uses the received recovery points." },
+  ];
   const { values, bind } = useForm({
     vms: undefined as VmSelection,
-    mode: "planned",
+    mode: kind === "failover" && disabled ? "unplanned" : "planned",
+    reprotect: kind === "failback",
     time: "",
     keep: false,
     boot: null as number | null,
@@ -65,33 +85,32 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
     boot_timeout_seconds: values.boot ?? undefined,
     shutdown_timeout_seconds: shutsDown ? values.shutdown : undefined,
   };
-
-  async function start() {
-    const { task } = await api(`recovery_plan_${kind}`, { plan: plan.id, body });
-    navigate(paths.recoveryPlan(plan.id));
-    return { task };
-  }
+  const operation = `recovery_plan_${values.reprotect ? "take_back" : kind}` as const;
+  const losses = replicas
+    .filter(({ vm }) => isUnplanned && (values.vms?.includes(vm) ?? true))
+    .map(({ name, point_at }) => {
+      if (!point_at) return `${name}: it has no current recovery point`;
+      if (body.at && body.at < point_at) return `${name}: writes after the chosen point`;
+      return `${name}: writes after ${formatDateTime(point_at)}`;
+    });
 
   return (
     <ConfirmDialog
       wide
-      title={`${RUN_LABELS[kind]} ${plan.name}`}
+      title={`${RUN_LABELS[kind]} ${site?.name} → ${useClusterName()}`}
+      summary={`Plan: ${plan.name}`}
       description={DESCRIPTIONS[kind]}
       submit={RUN_LABELS[kind]}
       danger={kind !== "test"}
-      losses={isUnplanned ? ["At this site, all writes after each VM's recovery point"] : []}
+      losses={losses}
       typedName={isUnplanned ? plan.name : undefined}
-      whyNot={whyNotSelected(values.vms)}
-      onSubmit={start}
+      whyNot={replicas.length === 0 ? "No VM is eligible." : whyNotSelected(values.vms)}
+      onSubmit={() => api(operation, { plan: plan.id, body })}
     >
-      <WarningList title="Problems" items={plan.problems.map(sentence)} />
+      <PlanProblems plan={plan} />
       <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
-      {kind === "failover" && <RadioCards label="Type" choices={MODES} {...bind("mode")} />}
-      <ReplicaSelectionField
-        hint={kind === "failback" ? "The VMs that were failed over from this site." : undefined}
-        choices={choices}
-        {...bind("vms")}
-      />
+      {kind === "failover" && <RadioCards label="Type" choices={modes} {...bind("mode")} />}
+      <ReplicaSelectionField choices={choices} {...bind("vms")} />
       <FieldRow>
         <OptionalNumberField
           label="Boot timeout (seconds)"
@@ -125,6 +144,7 @@ export function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunK
           {...bind("keep")}
         />
       )}
+      {kind === "failback" && <Checkbox label="Then replicate them again" {...bind("reprotect")} />}
       {isUnplanned && (
         <Notice tone="warning" title="This does not stop the VMs at the other site.">
           Make sure that they are off or disconnected.

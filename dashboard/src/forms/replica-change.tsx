@@ -1,8 +1,9 @@
 // Operations on some or all of a site's replicated VMs.
 
-import { ArrowLeftRightIcon, PlayIcon, RefreshCwIcon, Trash2Icon } from "lucide-react";
+import { ArrowLeftRightIcon, PlayIcon, RefreshCwIcon, Trash2Icon, Undo2Icon } from "lucide-react";
 import { api } from "~/api/client";
 import type { Replica } from "~/api/generated/schema";
+import { useClusterName } from "~/api/queries";
 import { useChoices, useReplicas } from "~/api/sites";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { accepted } from "~/components/FormDialog";
@@ -17,7 +18,7 @@ import {
 } from "./replica-selection";
 
 interface Verb extends Action {
-  operation: "site_sync" | "site_reprotect" | "site_allow_start" | "site_release";
+  operation: `site_${"sync" | "hand_back" | "reprotect" | "allow_start" | "release"}`;
   description: string;
   /** `isOwnMenu`: whether the action was chosen for this VM rather than for its site. */
   applies: (replica: Replica, isOwnMenu: boolean) => boolean;
@@ -29,6 +30,9 @@ interface Verb extends Action {
 const isBlockedStandby = ({ role, condition }: Replica) =>
   role === "standby" && condition?.code === "wrong_phase";
 
+export const canHandBack = ({ role, home, handed_back }: Replica) =>
+  !home && !handed_back && (role === "recovered" || role === "source");
+
 const VERBS: Verb[] = [
   {
     label: "Sync now",
@@ -36,6 +40,14 @@ const VERBS: Verb[] = [
     operation: "site_sync",
     description: "Sends a new recovery point of each VM.",
     applies: ({ role }) => role === "source",
+  },
+  {
+    label: "Hand back",
+    icon: Undo2Icon,
+    operation: "site_hand_back",
+    description:
+      "The VMs keep running here, and are replicated to their original site. Once that site has failed back with all their data, the copies here become standbys.",
+    applies: canHandBack,
   },
   {
     label: "Reverse replication",
@@ -71,23 +83,27 @@ const VERBS: Verb[] = [
 
 interface Scope {
   site: { id: string; name: string };
-  /** The VM that is selected at first. Default: all VMs of the site. */
-  replica?: Replica;
+  /** The VMs that are selected at first. Default: all VMs of the site. */
+  vms?: string[];
 }
 
-export function replicationActions({ site, replica }: Scope): Action[] {
-  return VERBS.filter((verb) => !replica || verb.applies(replica, true)).map((verb) => {
-    const { label, icon, operation, danger } = verb;
-    return { label, icon, operation, danger, dialog: <ChangeForm {...{ verb, site, replica }} /> };
-  });
+export function replicationAction(operation: Verb["operation"], scope: Scope): Action {
+  const verb = VERBS.find((it) => it.operation === operation) as Verb;
+  const { label, icon, danger } = verb;
+  return { label, icon, operation, danger, dialog: <ChangeForm verb={verb} {...scope} /> };
 }
 
-function ChangeForm({ verb, site, replica }: Scope & { verb: Verb }) {
+export function replicationActions(site: Scope["site"], replica?: Replica) {
+  const verbs = VERBS.filter((verb) => !replica || verb.applies(replica, true));
+  return verbs.map((it) => replicationAction(it.operation, { site, vms: replica && [replica.vm] }));
+}
+
+function ChangeForm({ verb, site, vms }: Scope & { verb: Verb }) {
   const isRelease = verb.operation === "site_release";
-  const eligible = useReplicas(site.id).filter((it) => verb.applies(it, it.vm === replica?.vm));
+  const eligible = useReplicas(site.id).filter((it) => verb.applies(it, !!vms?.includes(it.vm)));
   const choices = useChoices(eligible);
   const { values, bind } = useForm<{ vms: VmSelection; force: boolean }>({
-    vms: replica ? [replica.vm] : isRelease ? [] : undefined,
+    vms: vms ?? (isRelease ? [] : undefined),
     force: false,
   });
   const chosen = eligible.filter(({ vm }) => values.vms?.includes(vm) ?? true);
@@ -105,7 +121,7 @@ function ChangeForm({ verb, site, replica }: Scope & { verb: Verb }) {
   const body = { vms: isRelease || force || values.vms ? ids : [], force };
   return (
     <ConfirmDialog
-      title={`${verb.label} (site ${site.name})`}
+      title={`${verb.label} at ${useClusterName()} (paired with ${site.name})`}
       description={verb.description}
       submit={verb.label}
       danger={verb.danger || force}

@@ -18,15 +18,14 @@ export const whyNotSelected = (vms: VmSelection) =>
 
 export function ReplicaSelectionField({
   choices,
-  hint = listLabels(choices),
   value,
   onChange,
-}: { choices: Choice[]; hint?: string } & Binding<VmSelection>) {
+}: { choices: Choice[] } & Binding<VmSelection>) {
   return (
     <>
       <Checkbox
         label="All eligible VMs"
-        hint={hint}
+        hint={listLabels(choices)}
         value={!value}
         onChange={(all) => onChange(all ? undefined : [])}
       />

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Site, SiteCreate, SiteUpdate } from "~/api/generated/schema";
+import { useApi } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { BackupTargetField, HostField } from "~/components/object-fields";
 import { CopyField } from "~/ui/CopyField";
@@ -24,6 +25,8 @@ const LOCK = {
 };
 
 export function SitePairForm() {
+  const cluster = useApi("cluster_name_get").data;
+  const own = useForm({ name: "" });
   const { values, bind } = useForm({
     name: "",
     code: "",
@@ -42,6 +45,7 @@ export function SitePairForm() {
   };
 
   async function pair() {
+    if (own.values.name) await api("cluster_name_set", { body: own.values });
     const { code } = await api("site_create", { body });
     if (!code) return;
     openDialog(
@@ -63,7 +67,8 @@ export function SitePairForm() {
       submit={body.code ? "Pair" : "Create pairing code"}
       onSubmit={pair}
     >
-      <NameField hint="What to call the other site." {...bind("name")} />
+      {!cluster?.name && <NameField label="Name of this site" optional {...own.bind("name")} />}
+      <NameField label="Name of the other site" {...bind("name")} />
       <TextField
         label="Code from the other site"
         optional

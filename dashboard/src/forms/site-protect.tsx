@@ -1,9 +1,10 @@
-import { ArrowUpIcon } from "lucide-react";
+import { ArrowUpIcon, ShieldIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { ProtectionRule, Site } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { useClusterChoices } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
+import type { Action } from "~/components/actions";
 import { splitList } from "~/format/text";
 import { Button } from "~/ui/Button";
 import { FieldRow } from "~/ui/Field";
@@ -24,13 +25,21 @@ export const ruleValues = (rule: ProtectionRule) => ({
   quiesce: rule.quiesce ?? false,
 });
 
-export function SiteProtectForm({ site }: { site: Site }) {
+/** Edits a site's rules. With `vm`, begins with a new rule for that VM. */
+export const replicateAction = (site: Site, vm?: string): Action => ({
+  label: vm ? `Replicate to ${site.name}` : "Replicate VMs",
+  icon: ShieldIcon,
+  operation: "site_update",
+  whyNot: site.paired ? undefined : "Enter the pairing code at the other site first.",
+  dialog: <SiteProtectForm site={site} vm={vm} />,
+});
+
+function SiteProtectForm({ site, vm }: { site: Site; vm?: string }) {
   const vms = useClusterChoices("vm_list");
   const projects = namedChoices(useItems("project_list"));
   const blank = ruleValues({});
-  const { values, bind, set } = useForm({
-    rules: site.rules.length > 0 ? site.rules.map(ruleValues) : [blank],
-  });
+  const initial = [...(vm ? [{ vms: [vm] }] : []), ...site.rules].map(ruleValues);
+  const { values, bind, set } = useForm({ rules: initial.length > 0 ? initial : [blank] });
   const rules = values.rules
     .map((rule) => ({ ...rule, tags: splitList(rule.tags) }))
     .filter((rule) => rule.vms.length + rule.tags.length + rule.projects.length > 0);

@@ -4,7 +4,7 @@ import { taskError } from "~/api/tasks";
 import { ExportButton } from "~/components/ExportButton";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
-import { TaskTable, taskTitle } from "~/components/TaskTable";
+import { taskPhase, TaskTable, taskTitle } from "~/components/TaskTable";
 import { searchMatcher } from "~/format/text";
 import { useUrlState } from "~/hooks/use-url-state";
 import { SectionTabs } from "~/shell/SectionTabs";
@@ -20,7 +20,8 @@ export function TasksPage() {
   const search = useUrlState("q");
   const matches = searchMatcher(search.value);
   const shown = (tasks.data?.items ?? []).filter(
-    (task) => ["all", phaseOf(task)].includes(status.value) && matches(cells(task).join(" ")),
+    (task) =>
+      ["all", task.phase, taskPhase(task)].includes(status.value) && matches(cells(task).join(" ")),
   );
   const exportTable = () => [
     ["Started", "Task", "Object", "Host", "User", "Status", "Error"],
@@ -33,7 +34,7 @@ export function TasksPage() {
         <SearchBox label="Search tasks" {...search} />
         <Segmented
           label="Status"
-          choices={{ all: "All", running: "Running", failed: "Failed" }}
+          choices={{ all: "All", running: "Running", failed: "Failed", cancelled: "Cancelled" }}
           {...status}
         />
         <span className="count" />
@@ -44,13 +45,11 @@ export function TasksPage() {
   );
 }
 
-const phaseOf = ({ phase }: Task) => (typeof phase === "string" ? phase : "failed");
-
 const cells = (task: Task) => [
   taskTitle(task),
   task.subject?.name ?? task.object,
   task.subject?.host_name,
   task.user,
-  phaseOf(task),
+  taskPhase(task),
   taskError(task)?.message,
 ];

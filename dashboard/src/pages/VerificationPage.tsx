@@ -70,7 +70,7 @@ function Report({ run }: { run: Verification }) {
   const rows = Object.keys(RESULTS).flatMap((key) => checks.filter(({ result }) => result === key));
   return (
     <>
-      {run.error && <ErrorNotice error={new RequestError(run.error)} />}
+      {run.error && <ErrorNotice error={new RequestError(run.error, task)} />}
       {run.cleanup_pending && (
         <Notice tone="info" title="The cluster is removing the test objects">
           Objects on an unreachable host wait for its return.
@@ -80,7 +80,7 @@ function Report({ run }: { run: Verification }) {
         <Properties
           values={{
             Status: run.ended_at ? (
-              RESULTS[run.error ? "failed" : "passed"]
+              (task?.cancelled && "Cancelled") || RESULTS[run.error ? "failed" : "passed"]
             ) : task?.cancelling ? (
               <Status tone="warning">Cancelling</Status>
             ) : (

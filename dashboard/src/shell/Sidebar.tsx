@@ -3,7 +3,7 @@ import { ChevronsUpDownIcon, MenuIcon, SearchIcon, XIcon } from "lucide-react";
 import { Fragment, useState } from "react";
 import { Link, useLocation } from "wouter";
 import type { User } from "~/api/generated/schema";
-import { POLLED, useAllowed, useApi } from "~/api/queries";
+import { POLLED, useAllowed, useApi, useClusterName } from "~/api/queries";
 import { runAction } from "~/components/actions";
 import { ROLE_LABELS } from "~/format/labels";
 import { plural } from "~/format/text";
@@ -38,8 +38,8 @@ export function Sidebar({ user }: { user: User }) {
         {alerts > 0 && !open && <i />}
       </button>
       <div className="brand">
-        <img src={logo} alt="" />
-        limiquantix
+        <img src={logo} alt="limiquantix" />
+        <span>{useClusterName()}</span>
       </div>
       <ProjectSwitcher section={section} />
       <button

@@ -1,17 +1,20 @@
-import { CircleAlertIcon, CircleCheckIcon, LoaderCircleIcon, XIcon } from "lucide-react";
+import { BanIcon, CircleAlertIcon, CircleCheckIcon, LoaderCircleIcon, XIcon } from "lucide-react";
+import type { ReactNode } from "react";
 import { Button } from "./Button";
 import { createStore, useStore } from "./store";
 
 interface Toast {
-  state: "running" | "done" | "failed";
+  state: "running" | "done" | "cancelled" | "failed";
   title: string;
   detail?: string;
+  action?: ReactNode;
 }
 
 const DONE_VISIBLE_MS = 3000;
 const ICONS = {
   running: <LoaderCircleIcon className="spin" />,
   done: <CircleCheckIcon data-tone="success" />,
+  cancelled: <BanIcon />,
   failed: <CircleAlertIcon data-tone="danger" />,
 };
 
@@ -22,7 +25,7 @@ let nextId = 0;
 export function showToast(toast: Toast, id = nextId++) {
   const kept = [...toasts.get()].filter(([, other]) => other.state !== "done");
   toasts.set(new Map(kept).set(id, toast));
-  if (toast.state === "done") setTimeout(() => dismiss(id), DONE_VISIBLE_MS);
+  if (["done", "cancelled"].includes(toast.state)) setTimeout(() => dismiss(id), DONE_VISIBLE_MS);
   return id;
 }
 
@@ -33,12 +36,13 @@ function dismiss(id: number) {
 export function Toasts() {
   return (
     <section className="toasts" aria-label="Notifications" aria-live="polite">
-      {[...useStore(toasts)].map(([id, { state, title, detail }]) => (
+      {[...useStore(toasts)].map(([id, { state, title, detail, action }]) => (
         <div key={id} className="toast" data-state={state}>
           {ICONS[state]}
           <div className="grow">
             <strong>{title}</strong>
             {detail && <p>{detail}</p>}
+            {action}
           </div>
           {state !== "done" && (
             <Button variant="ghost" icon={XIcon} aria-label="Dismiss" onClick={() => dismiss(id)} />

@@ -180,6 +180,6 @@ test("a slow migration shows its progress and can be canceled", async ({ page, u
   await ui.button("Migrate", ui.dialog).click();
   await expect(ui.dialog).toContainText(/Copying memory.*Remaining/);
   await ui.button("Cancel migration").click();
-  await expect(ui.dialog.getByRole("alert")).toContainText(/cancel/i);
+  await expect(ui.dialog.getByRole("status")).toContainText(/cancel/i);
   expect(await api.vm("slow")).toMatchObject({ host, phase: "running" });
 });

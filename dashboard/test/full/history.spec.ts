@@ -50,9 +50,9 @@ test("a failed task names its cause, user and host", async ({ page, ui, api }) =
   });
   await api.context.post(apiUrl("vm_migrate_cancel", { vm: "stuck" }));
 
-  await page.goto("/tasks?status=failed");
+  await page.goto("/tasks?status=cancelled");
   await ui.button("Migrate VM").click();
-  await expect(ui.dialog.getByRole("alert")).toContainText("migration was cancelled");
+  await expect(ui.dialog.getByRole("status")).toContainText("migration was cancelled");
   await expect(ui.dialog).toContainText(/Object\s*stuck.*Host\s*dev-1.*User\s*admin/);
   await page.goto("/timeline?severity=warning");
   await expect(ui.row("Migrate VM cancelled")).toContainText(/cancelled.*stuck.*dev-1.*admin/);

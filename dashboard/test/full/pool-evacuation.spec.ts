@@ -18,3 +18,29 @@ test("a pool is evacuated after a preview", async ({ page, ui, api }) => {
   await api.call("volume_delete", { volume: "ledger" });
   for (const name of ["retiring", "successor"]) await api.call("pool_delete", { pool: name });
 });
+
+test("VM state that stays in a pool is shown, and moved with a button", async ({
+  page,
+  ui,
+  api,
+}) => {
+  const pools = ["former", "current"];
+  for (const name of pools) await addNfsPool(api, name);
+  const disks = await Promise.all(pools.map((pool) => api.createDisk(`in-${pool}`, pool)));
+  await api.runVm("split", { disks });
+  await api.call("vm_stop", { vm: "split" });
+  await api.call("vm_disk_remove", { vm: "split", volume: "in-former" });
+  await api.call("volume_delete", { volume: "in-former" });
+
+  await page.goto("/pools");
+  await expect(ui.row("former")).toContainText("Has VM state");
+  await page.goto("/vms/split");
+  await ui.button("Move VM state").click();
+  await ui.submit("Move");
+  await expect(ui.card("Notifications")).toContainText("Completed");
+  await api.call("pool_delete", { pool: "former" });
+
+  await api.call("vm_delete", { vm: "split" });
+  await api.call("volume_delete", { volume: "in-current" });
+  await api.call("pool_delete", { pool: "current" });
+});

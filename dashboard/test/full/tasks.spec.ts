@@ -15,12 +15,18 @@ test("an evacuation shows its migrations and can be cancelled", async ({ page, u
   await api.call("host_maintenance_set", { host, body: { on: true } });
 
   await page.goto("/tasks");
+  await expect(page.getByRole("row").nth(1)).toContainText("Evacuate host");
+  await expect(ui.button("Migrate VM", page.getByRole("row").nth(2))).toHaveAttribute(
+    "data-depth",
+    "1",
+  );
   await ui.button("Evacuate host").first().click();
   await expect(ui.dialog).toContainText(/Migrate VM.*small.*Succeeded/);
   await ui.expectAccessible();
   await ui.button("Migrate VM", ui.dialog).click();
   await ui.button("Evacuate host", ui.dialog).click();
   await ui.button("Cancel task", ui.dialog).click();
-  await expect(ui.dialog).toContainText(/task was cancelled/);
+  await expect(ui.dialog).toContainText(/task was cancelled.*StatusCancelled/);
+  await expect(ui.dialog.getByRole("alert")).toHaveCount(0);
   expect((await api.call("host_get", { host })).maintenance).toBeFalsy();
 });

@@ -89,6 +89,7 @@ test("every page", async ({ page, context, ui, api, viewport }) => {
 });
 
 async function populate(api: Api) {
+  await api.call("cluster_name_set", { body: { name: "production" } });
   await api.call("pool_create", {
     body: { name: "nas", kind: { nfs: { server: "127.0.0.1", export: "/srv/vms" } } },
   });

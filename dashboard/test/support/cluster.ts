@@ -6,13 +6,17 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
-/** The contents of the `cluster.json` that hostd-dev writes once it is ready, and its directory. */
+/** The contents of the `cluster.json` that hostd-dev writes once it is ready, and controls. */
 export interface Cluster {
   dir: string;
   urls: string[];
   user: string;
   password: string;
   setup_token: string;
+  /** Kills the daemons and their simulated VMs. */
+  kill: () => Promise<void>;
+  /** Starts the killed cluster again, at the same addresses. */
+  start: () => Promise<void>;
 }
 
 /** Runs hostd-dev with the built dashboard for the duration of `use`. */
@@ -20,20 +24,29 @@ export async function withCluster(flags: string[], use: (cluster: Cluster) => Pr
   const program = process.env.LQX_HOSTD_DEV;
   if (!program) throw new Error("Set LQX_HOSTD_DEV to the path of hostd-dev.");
   const dir = await mkdtemp(join(tmpdir(), "lqx-dashboard-"));
-  const child = spawn(program, ["--dir", dir, "--dashboard", resolve("dist"), ...flags], {
-    stdio: ["ignore", "ignore", "inherit"],
-  });
-  process.once("exit", () => child.kill("SIGKILL"));
-  const exited = once(child, "exit");
-  try {
-    const description = join(dir, "cluster.json");
+  const description = join(dir, "cluster.json");
+  let kill = () => Promise.resolve();
+  const start = async () => {
+    await rm(description, { force: true });
+    const child = spawn(program, ["--dir", dir, "--dashboard", resolve("dist"), ...flags], {
+      stdio: ["ignore", "ignore", "inherit"],
+    });
+    process.once("exit", () => child.kill("SIGKILL"));
+    const exited = once(child, "exit");
+    kill = async () => {
+      child.kill("SIGKILL");
+      await exited;
+    };
     while (!existsSync(description)) {
       if (await Promise.race([exited, setTimeout(50)])) throw new Error("hostd-dev exited early.");
     }
-    await use({ ...JSON.parse(await readFile(description, "utf8")), dir } as Cluster);
+  };
+  try {
+    await start();
+    const described = JSON.parse(await readFile(description, "utf8")) as Cluster;
+    await use({ ...described, dir, start, kill: () => kill() });
   } finally {
-    child.kill("SIGKILL");
-    await exited;
+    await kill();
     await rm(dir, { recursive: true });
   }
 }

@@ -4,11 +4,9 @@ import type { Alert } from "~/api/generated/schema";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { OBJECT_KINDS, objectPath } from "~/components/ObjectLink";
 import { QueryView } from "~/components/QueryView";
-import { ActionButton } from "~/components/actions";
+import { RemedyButton } from "~/components/RemedyButton";
 import { ConditionNotice } from "~/components/notices";
 import { sentence } from "~/format/text";
-import { ConfirmRestoreForm } from "~/forms/cluster-restore";
-import { FirmwareStateForm } from "~/forms/vm-firmware-state";
 import { paths } from "~/paths";
 import { Card } from "~/ui/Card";
 import { EmptyState } from "~/ui/placeholders";
@@ -43,18 +41,10 @@ export function AlertsCard() {
   );
 }
 
-/** The tab of the site recovery page, by the first word of an alert's kind. */
-const RECOVERY_TABS: Record<string, string> = {
-  site: "sites",
-  replication: "replicas",
-  recovery: "plans",
-};
-
 function AlertItem({ alert }: { alert: Alert }) {
   const kind = OBJECT_KINDS.find((known) => known === alert.object_kind);
   const withImports = useAllowed()("import_plan_list") && alert.kind.startsWith("import_");
   const importsTab = alert.kind === "import_snapshot_left" ? "source-snapshots" : "plans";
-  const recoveryTab = RECOVERY_TABS[alert.kind.replace(/_.*/, "")];
   return (
     <li>
       <TriangleAlertIcon
@@ -64,28 +54,14 @@ function AlertItem({ alert }: { alert: Alert }) {
       />
       <div className="grow">
         <strong>{sentence(alert.message)}</strong>
-        <small>{sentence(alert.hint)}</small>
+        <small>{sentence(alert.remedy?.text ?? alert.hint)}</small>
       </div>
       {withImports && (
         <Link className="button" href={paths.importsTab(importsTab)}>
           View imports
         </Link>
       )}
-      {recoveryTab && (
-        <Link className="button" href={paths.siteRecoveryTab(recoveryTab)}>
-          View {recoveryTab}
-        </Link>
-      )}
-      {alert.kind === "vm_firmware_state_conflict" && alert.object && (
-        <ActionButton
-          label="Select state"
-          operation="vm_firmware_state_set"
-          dialog={<FirmwareStateForm vm={alert.object} conflict={sentence(alert.message)} />}
-        />
-      )}
-      {alert.kind === "restore_unconfirmed" && (
-        <ActionButton label="Review" operation="restore_confirm" dialog={<ConfirmRestoreForm />} />
-      )}
+      <RemedyButton {...alert} message={sentence(alert.message)} />
       {kind && alert.object && (
         <Link className="button" href={objectPath(kind, alert.object, alert.object_name ?? "")}>
           View

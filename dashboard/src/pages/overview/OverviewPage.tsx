@@ -1,7 +1,8 @@
 import { LockKeyholeIcon } from "lucide-react";
+import { lazy, Suspense } from "react";
 import { Link } from "wouter";
 import type { Host } from "~/api/generated/schema";
-import { useAllowed, useApi } from "~/api/queries";
+import { useAllowed, useApi, POLLED } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { TaskTable } from "~/components/TaskTable";
@@ -17,6 +18,8 @@ import { CapacityStats } from "./CapacityStats";
 import { GettingStarted } from "./GettingStarted";
 import { ProjectUsage } from "./ProjectUsage";
 import { RecentProblems } from "./RecentProblems";
+
+const SiteGuide = lazy(async () => ({ default: (await import("../sites/SiteGuide")).SiteGuide }));
 
 const hostColumns: Column<Host>[] = [
   { ...hostNameColumn, width: "30%" },
@@ -50,6 +53,8 @@ export function OverviewPage() {
 
 function ClusterOverview() {
   const hosts = useApi("host_list");
+  const sites = useApi("site_list", {}, POLLED).data?.items ?? [];
+  const guides = sites.map((site) => <SiteGuide key={site.id} site={site} />);
   return (
     <Page
       title="Overview"
@@ -61,6 +66,7 @@ function ClusterOverview() {
         {({ items }) => (
           <>
             <CapacityStats hosts={items.filter((host) => host.phase !== "pending")} />
+            <Suspense>{guides}</Suspense>
             <div className="columns">
               <Card title="Hosts" actions={<ViewAll href={paths.hosts} />}>
                 <Table label="Hosts" rows={items.slice(0, 8)} columns={hostColumns} />

@@ -20,6 +20,8 @@ export function PoolStatus({ pool }: { pool: Pool }) {
   if ("lvm_thin" in pool.kind && pool.unreachable_hosts?.length)
     return <PhaseStatus phase="unreachable" />;
   const health = poolHealth(pool);
+  if (!health && pool.phase === "ready" && !pool.volumes && pool.separate_vm_states)
+    return <Status tone="info">Has VM state</Status>;
   if (!health) return <PhaseStatus phase={pool.phase} />;
   return <Status tone={HEALTH_TONES[health]}>{humanize(health)}</Status>;
 }

@@ -18,12 +18,13 @@ const PLACEMENTS: Record<Placement, string> = {
 };
 
 async function loadSettings() {
-  const [{ placement }, { hosts, missing }, { address }] = await Promise.all([
+  const [{ placement }, { hosts, missing }, { address }, { name }] = await Promise.all([
     api("placement_get"),
     api("reserve_get"),
     api("address_get"),
+    api("cluster_name_get"),
   ]);
-  return { placement, hosts, missing, address: address ?? "" };
+  return { placement, hosts, missing, address: address ?? "", name: name ?? "" };
 }
 
 export function ClusterCard() {
@@ -31,7 +32,7 @@ export function ClusterCard() {
   return (
     <Card
       title="Cluster"
-      description="Placement, failover capacity and the shared address."
+      description="Name, placement, failover capacity and the shared address."
       actions={
         settings.data && (
           <ActionButton
@@ -43,11 +44,12 @@ export function ClusterCard() {
       }
     >
       <QueryView query={settings}>
-        {({ placement, hosts, missing, address }) => (
+        {({ placement, hosts, missing, address, name }) => (
           <>
             {missing && <Notice tone="warning" title={sentence(missing)} />}
             <Properties
               values={{
+                Name: name || "None",
                 Placement: PLACEMENTS[placement],
                 "Host failures to tolerate": hosts,
                 "Virtual IP address": address || "None",
@@ -64,7 +66,8 @@ function ClusterForm({ settings }: { settings: Awaited<ReturnType<typeof loadSet
   const { changes, bind } = useForm(settings);
 
   async function save() {
-    const { placement, hosts, address } = changes;
+    const { placement, hosts, address, name } = changes;
+    if (name !== undefined) await api("cluster_name_set", { body: { name: name || null } });
     if (placement) await api("placement_set", { body: { placement } });
     if (hosts !== undefined) await api("reserve_set", { body: { hosts } });
     if (address !== undefined) await api("address_set", { body: { address: address || null } });
@@ -72,6 +75,7 @@ function ClusterForm({ settings }: { settings: Awaited<ReturnType<typeof loadSet
 
   return (
     <FormDialog title="Edit cluster settings" onSubmit={save}>
+      <TextField label="Name" optional hint="Shown in the sidebar." {...bind("name")} />
       <SelectField
         label="Placement"
         hint="Existing VMs are not moved."

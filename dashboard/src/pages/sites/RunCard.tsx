@@ -1,6 +1,5 @@
 import { api } from "~/api/client";
 import type { RecoveryPlan, RecoveryRun, RecoveryVm } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { accepted } from "~/components/FormDialog";
 import { PhaseStatus } from "~/components/PhaseStatus";
@@ -11,16 +10,15 @@ import { track } from "~/components/track";
 import { humanize, sentence } from "~/format/text";
 import { formatDateTime, formatDuration } from "~/format/time";
 import { formatBytes } from "~/format/units";
-import { Card, Properties } from "~/ui/Card";
+import { Card } from "~/ui/Card";
 import { Notice } from "~/ui/Notice";
-import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
 
 /** The progress or report of a test, failover or failback. */
 export function RunCard({ plan, run }: { plan: RecoveryPlan; run: RecoveryRun }) {
-  const title = humanize(run.kind);
+  const title = humanize(run.ended_at ? `last ${run.kind}` : run.kind);
   const isActive = run.ended_at == null;
-  const task = useApi("task_get", { task: run.task }, { enabled: isActive }).data;
+  const result = run.cancelled ? "cancelled" : run.error ? "failed" : "succeeded";
   const after = (at?: number | null) => at && formatDuration(Math.max(0, at - run.started_at));
   const columns: Column<RecoveryVm>[] = [
     {
@@ -36,7 +34,9 @@ export function RunCard({ plan, run }: { plan: RecoveryPlan; run: RecoveryRun })
       header: "Status",
       width: 130,
       phoneWidth: 110,
-      cell: ({ phase }) => <PhaseStatus phase={phase} />,
+      cell: ({ phase }) => (
+        <PhaseStatus phase={run.cancelled && phase === "failed" ? result : phase} />
+      ),
     },
     textColumn("Recovery point", ({ point_at }) => point_at && formatDateTime(point_at), 200),
     textColumn("Running after", ({ running_at }) => after(running_at), 115),
@@ -47,7 +47,7 @@ export function RunCard({ plan, run }: { plan: RecoveryPlan; run: RecoveryRun })
       kind: "wrap",
       width: "25%",
       phoneWidth: "auto",
-      cell: ({ message }) => message && sentence(message),
+      cell: ({ message, remedy }) => message && sentence(remedy?.text ?? message),
     },
   ];
   const cleanUp = destructiveAction({
@@ -60,12 +60,15 @@ export function RunCard({ plan, run }: { plan: RecoveryPlan; run: RecoveryRun })
   return (
     <Card
       title={title}
+      description={`Plan ${plan.name}, started ${formatDateTime(run.started_at)}`}
       actions={
         <>
-          {isActive && task?.may_cancel && (
+          <PhaseStatus phase={isActive ? "in_progress" : result} />
+          {run.ended_at && <span className="muted">after {after(run.ended_at)}</span>}
+          {isActive && (
             <ActionButton
               label="Cancel task"
-              operation="task_cancel"
+              operation="recovery_plan_failover"
               run={() => track("Cancel task", api("task_cancel", { task: run.task }))}
             />
           )}
@@ -73,21 +76,8 @@ export function RunCard({ plan, run }: { plan: RecoveryPlan; run: RecoveryRun })
         </>
       }
     >
-      {run.error && <Notice tone="danger" title={sentence(run.error)} />}
-      <Properties
-        values={{
-          Result: <RunStatus run={run} />,
-          Started: formatDateTime(run.started_at),
-          Duration: after(run.ended_at),
-        }}
-      />
+      {run.error && !run.cancelled && <Notice tone="danger" title={sentence(run.error)} />}
       <Table label={`${title} report`} rows={run.vms} columns={columns} rowKey={({ vm }) => vm} />
     </Card>
   );
-}
-
-export function RunStatus({ run }: { run: RecoveryRun }) {
-  if (run.ended_at == null) return <Status tone="info">In progress</Status>;
-  if (run.error) return <Status tone="danger">Failed</Status>;
-  return <Status tone="success">Succeeded</Status>;
 }

@@ -1,88 +1,51 @@
-import { ClipboardCheckIcon, LifeBuoyIcon, PencilIcon, Undo2Icon } from "lucide-react";
-import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
 import type { RecoveryPlan } from "~/api/generated/schema";
-import { useApi, useNames } from "~/api/queries";
-import { SITE_POLLED } from "~/api/sites";
+import { labelOf, useChoices, useReplicas } from "~/api/sites";
 import { destructiveAction } from "~/components/ConfirmDialog";
-import { ObjectList } from "~/components/ObjectList";
-import type { Action } from "~/components/actions";
-import { linkColumn, menuColumn, textColumn } from "~/components/columns";
-import { RecoveryPlanForm } from "~/forms/recovery-plan-edit";
-import { RecoveryRunForm, RUN_LABELS, type RunKind } from "~/forms/recovery-plan-run";
-import { paths } from "~/paths";
-import type { Column } from "~/ui/Table";
-import { RunStatus } from "./RunCard";
+import { type Action, ActionMenu } from "~/components/actions";
+import { WarningList } from "~/components/notices";
+import { humanize, sentence } from "~/format/text";
+import { formatDateTime } from "~/format/time";
+import { RecoveryPlanForm, useMappings } from "~/forms/recovery-plan-edit";
+import { runPlanAction } from "~/forms/recovery-plan-run";
+import { listLabels } from "~/forms/replica-selection";
+import { Card, Properties } from "~/ui/Card";
 
-const RUN_ICONS = { test: ClipboardCheckIcon, failover: LifeBuoyIcon, failback: Undo2Icon };
-
-const columns: Column<RecoveryPlan>[] = [
-  { ...linkColumn(paths.recoveryPlan), phoneWidth: "auto" },
-  { header: "Site", cell: ({ spec }) => <SiteName id={spec.site} /> },
-  textColumn("VMs", ({ selected_vms }) => selected_vms.length, 80),
-  textColumn("Problems", ({ problems }) => problems.length, 110),
-  { header: "Last test", phoneWidth: 120, cell: ({ test }) => test && <RunStatus run={test} /> },
-  { header: "Last failover", cell: ({ failover }) => failover && <RunStatus run={failover} /> },
-  menuColumn<RecoveryPlan>((plan) => [
-    runPlanAction(plan, "test"),
-    runPlanAction(plan, "failover"),
-    ...otherPlanActions(plan),
-  ]),
-];
-
-export const createPlanAction: Action = {
-  label: "Create plan",
-  operation: "recovery_plan_create",
-  dialog: <RecoveryPlanForm />,
-};
-
-export function PlanList() {
+export function PlanCard({ plan }: { plan: RecoveryPlan }) {
+  const { spec, name, test_passed_at } = plan;
+  const replicas = useChoices(useReplicas(spec.site));
+  const names = (ids: string[] = []) => listLabels(replicas.filter((it) => ids.includes(it.value)));
+  const describe = (map: Record<string, string> = {}, label = (to: string) => to) =>
+    Object.entries(map).map(([from, to]) => `${from} → ${label(to)}`);
+  const mappings = useMappings().map(({ field, choices }): [string, string] => [
+    humanize(field),
+    describe(spec[field], (to) => labelOf(choices, to)).join(", "),
+  ]);
+  const menu = <ActionMenu name={`plan ${name}`} actions={() => planActions(plan)} />;
   return (
-    <ObjectList
-      noun="recovery plan"
-      icon={LifeBuoyIcon}
-      query={useApi("recovery_plan_list", {}, SITE_POLLED)}
-      columns={columns}
-      empty="A plan starts another site's VMs in this cluster. Pairing a site creates one."
-    />
+    <Card title={`Plan ${name}`} actions={menu}>
+      <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
+      <Properties
+        values={{
+          "VMs to recover here": names(plan.selected_vms) || "None",
+          "Start order": spec.start_order?.map(({ vms }) => names(vms)).join("; then "),
+          ...Object.fromEntries(mappings),
+          Addresses: describe(spec.addresses).join(", "),
+          "Last successful test": test_passed_at ? formatDateTime(test_passed_at) : "None",
+        }}
+      />
+    </Card>
   );
 }
 
-export function SiteName({ id }: { id: string }) {
-  return useNames("site_list").get(id);
-}
-
-export function runPlanAction(plan: RecoveryPlan, kind: RunKind): Action {
-  return {
-    label: RUN_LABELS[kind],
-    icon: RUN_ICONS[kind],
-    operation: `recovery_plan_${kind}`,
-    dialog: <RecoveryRunForm plan={plan} kind={kind} />,
-  };
-}
-
-export function editPlanAction(plan: RecoveryPlan): Action {
-  return {
-    label: "Edit",
-    icon: PencilIcon,
-    operation: "recovery_plan_update",
-    dialog: <RecoveryPlanForm plan={plan} />,
-  };
-}
-
-export function otherPlanActions(plan: RecoveryPlan): Action[] {
-  return [
-    runPlanAction(plan, "failback"),
-    editPlanAction(plan),
-    destructiveAction({
-      name: plan.name,
-      operation: "recovery_plan_delete",
-      description: "Replication continues.",
-      losses: ["The plan's start order, mappings and reports"],
-      async onSubmit() {
-        await api("recovery_plan_delete", { plan: plan.id });
-        navigate(paths.siteRecoveryTab("plans"));
-      },
-    }),
-  ];
-}
+const planActions = (plan: RecoveryPlan): Action[] => [
+  { label: "Edit", operation: "recovery_plan_update", dialog: <RecoveryPlanForm plan={plan} /> },
+  ...(["test", "failover", "failback"] as const).map((kind) => runPlanAction(plan, kind)),
+  destructiveAction({
+    name: plan.name,
+    operation: "recovery_plan_delete",
+    description: "Replication continues.",
+    losses: ["The plan's start order, mappings and reports"],
+    onSubmit: () => api("recovery_plan_delete", { plan: plan.id }),
+  }),
+];

@@ -1,7 +1,7 @@
 import { ArchiveRestoreIcon, HistoryIcon, LifeBuoyIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { RecoveryPoint, Replica } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { useApi, useClusterName } from "~/api/queries";
 import { SITE_POLLED } from "~/api/sites";
 import { ObjectList } from "~/components/ObjectList";
 import { QueryView } from "~/components/QueryView";
@@ -24,11 +24,11 @@ const columns: Column<Replica>[] = [
     phoneWidth: "auto",
     cell: ({ vm, name }) => <SubjectName subject={{ kind: "vm", id: vm, name }} />,
   },
-  textColumn("Other site", ({ site_name }) => site_name),
+  { header: "In use at", cell: (replica) => <Place {...replica} /> },
   textColumn("Role here", ({ role }) => humanize(role), 120),
   {
     header: "Status",
-    width: 170,
+    width: 150,
     phoneWidth: 150,
     sortKey: (replica) => health(replica)[1],
     cell(replica) {
@@ -37,24 +37,19 @@ const columns: Column<Replica>[] = [
     },
   },
   {
-    header: "Lag",
-    kind: "number",
-    width: 110,
-    sortKey: ({ lag_seconds }) => lag_seconds ?? -1,
-    cell: ({ lag_seconds }) => (lag_seconds == null ? undefined : formatUptime(lag_seconds)),
+    header: "Newest point",
+    width: 205,
+    sortKey: ({ point_at }) => point_at ?? 0,
+    cell: ({ point_at }) => point_at && formatDateTime(point_at),
   },
   {
-    header: "RPO",
-    kind: "number",
-    width: 110,
-    cell: ({ rpo_minutes }) => formatUptime(rpo_minutes * 60),
+    header: "Lag / RPO",
+    width: 130,
+    cell: ({ lag_seconds: lag, rpo_minutes }) =>
+      `${lag == null ? "–" : formatUptime(lag)} / ${formatUptime(rpo_minutes * 60)}`,
   },
-  {
-    header: "Last sent",
-    kind: "number",
-    width: 110,
-    cell: ({ sent_bytes }) => (sent_bytes == null ? undefined : formatBytes(sent_bytes)),
-  },
+  textColumn("Networks", ({ uses }) => [...new Set(uses?.networks)].join(", "), 105),
+  textColumn("Pools", ({ uses }) => uses && [...new Set(uses.pools ?? ["Local"])].join(", "), 95),
   menuColumn(replicaActions),
 ];
 
@@ -91,6 +86,11 @@ export function ReplicaList() {
   );
 }
 
+function Place({ role, site_name }: Replica) {
+  const here = useClusterName();
+  return ["source", "handing_over", "recovered"].includes(role) ? here : site_name;
+}
+
 function health(replica: Replica): [Tone, string] {
   const { role } = replica;
   if (replica.start_held) return ["danger", "Start held"];
@@ -116,7 +116,7 @@ function replicaActions(replica: Replica): Action[] {
       dialog: <PointsDialog replica={replica} />,
     },
     ...(saved_backup ? [restoreAction("Restore unreplicated writes", saved_backup)] : []),
-    ...replicationActions({ site: { id: site, name: site_name }, replica }),
+    ...replicationActions({ id: site, name: site_name }, replica),
   ];
 }
 

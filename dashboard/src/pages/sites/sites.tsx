@@ -1,47 +1,23 @@
-import { LifeBuoyIcon, PauseIcon, PencilIcon, PlayIcon, ShieldIcon } from "lucide-react";
+import { PauseIcon, PencilIcon, PlayIcon, PlusIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { ProtectionRule, Site } from "~/api/generated/schema";
-import { useApi, useNames } from "~/api/queries";
-import { labelOf, SITE_POLLED, useChoices, useReplicas } from "~/api/sites";
+import { useNames } from "~/api/queries";
+import { labelOf, useChoices, useReplicas, isUnreachable } from "~/api/sites";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { ObjectLink } from "~/components/ObjectLink";
-import { QueryView } from "~/components/QueryView";
 import { RelativeTime } from "~/components/RelativeTime";
-import { type Action, ActionButton, ActionMenu } from "~/components/actions";
-import { ConditionNotice } from "~/components/notices";
+import { type Action, ActionMenu } from "~/components/actions";
 import { plural, shortList } from "~/format/text";
 import { formatMib } from "~/format/units";
+import { RecoveryPlanForm } from "~/forms/recovery-plan-edit";
 import { replicationActions } from "~/forms/replica-change";
-import { SiteEditForm, SitePairForm } from "~/forms/site-edit";
-import { ruleValues, SiteProtectForm } from "~/forms/site-protect";
+import { SiteEditForm } from "~/forms/site-edit";
+import { ruleValues } from "~/forms/site-protect";
 import { Card, Properties } from "~/ui/Card";
 import { Status } from "~/ui/Status";
-import { EmptyState } from "~/ui/placeholders";
 
-export const pairAction: Action = {
-  label: "Pair site",
-  operation: "site_create",
-  dialog: <SitePairForm />,
-};
-
-export function SiteList() {
-  return (
-    <QueryView query={useApi("site_list", {}, SITE_POLLED)}>
-      {({ items }) =>
-        items.length === 0 ? (
-          <EmptyState icon={LifeBuoyIcon} title="No sites yet">
-            Pair this cluster with another to replicate VMs in either direction.
-          </EmptyState>
-        ) : (
-          items.map((site) => <SiteCard key={site.id} site={site} />)
-        )
-      }
-    </QueryView>
-  );
-}
-
-function SiteCard({ site }: { site: Site }) {
+export function SiteCard({ site }: { site: Site }) {
   const targets = useNames("backup_target_list");
   const projects = useNames("project_list");
   const vms = useChoices(useReplicas(site.id));
@@ -60,24 +36,11 @@ function SiteCard({ site }: { site: Site }) {
 
   return (
     <Card
-      title={name}
-      actions={
-        <>
-          <ActionButton
-            label="Replicate VMs"
-            icon={ShieldIcon}
-            operation="site_update"
-            whyNot={site.paired ? undefined : "Enter the pairing code at the other site first."}
-            dialog={<SiteProtectForm site={site} />}
-          />
-          <ActionMenu name={name} actions={() => siteActions(site)} />
-        </>
-      }
+      title={`Site ${name}`}
+      actions={<ActionMenu name={name} actions={() => siteActions(site)} />}
     >
-      <ConditionNotice condition={site.condition} />
       <Properties
         values={{
-          Status: <SiteStatus site={site} />,
           "Last contact": contact_at && <RelativeTime at={contact_at} />,
           Addresses: site.addresses.join(", "),
           "Replication rules":
@@ -98,9 +61,10 @@ function SiteCard({ site }: { site: Site }) {
   );
 }
 
-function SiteStatus({ site }: { site: Site }) {
+export function SiteStatus({ site }: { site: Site }) {
   if (!site.paired) return <Status tone="warning">Waiting for the other site</Status>;
   if (site.paused) return <Status tone="warning">Paused</Status>;
+  if (isUnreachable(site)) return <Status tone="danger">{site.name} is unreachable</Status>;
   if (site.condition) return <Status tone="danger">Needs attention</Status>;
   if (!site.contact_at) return <Status tone="info">Connecting</Status>;
   return <Status tone="success">Connected</Status>;
@@ -114,7 +78,13 @@ function siteActions(site: Site): Action[] {
       operation: "site_update",
       dialog: <SiteEditForm site={site} />,
     },
-    ...(site.paired ? [pauseAction(site), ...replicationActions({ site })] : []),
+    {
+      label: "Create plan",
+      icon: PlusIcon,
+      operation: "recovery_plan_create",
+      dialog: <RecoveryPlanForm />,
+    },
+    ...(site.paired ? [pauseAction(site), ...replicationActions(site)] : []),
     destructiveAction({
       verb: "Unpair",
       name: site.name,
@@ -126,7 +96,7 @@ function siteActions(site: Site): Action[] {
   ];
 }
 
-function pauseAction({ id, name, paused }: Site): Action {
+export function pauseAction({ id, name, paused }: Site): Action {
   const label = paused ? "Resume" : "Pause";
   const description = paused
     ? "Replication continues, and old recovery points expire again."

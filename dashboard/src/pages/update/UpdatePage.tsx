@@ -75,9 +75,7 @@ export function UpdatePage() {
 }
 
 function ProgressCard({ update, task }: { update: ClusterUpdate; task: string }) {
-  const { phase, hosts, error, image } = update;
-  // A cancellation shares its error code with other failures.
-  const isCancelled = error?.message === "the task was cancelled";
+  const { phase, hosts, error, image, cancelled } = update;
   const done = hosts.filter((host) => host.phase === "updated").length;
   const label = phase === "paused" ? "Resume update" : "Pause update";
   const operation = phase === "paused" ? "cluster_update_resume" : "cluster_update_pause";
@@ -89,7 +87,7 @@ function ProgressCard({ update, task }: { update: ClusterUpdate; task: string })
 
   return (
     <Card
-      title={`Update to ${image?.version ?? ""}: ${isCancelled ? "cancelled" : phase}`}
+      title={`Update to ${image?.version ?? ""}: ${cancelled ? "cancelled" : phase}`}
       actions={
         isActive(update) && (
           <>
@@ -104,7 +102,7 @@ function ProgressCard({ update, task }: { update: ClusterUpdate; task: string })
       }
     >
       {error && (
-        <Notice tone={isCancelled ? "info" : "danger"} title={sentence(error.message)}>
+        <Notice tone={cancelled ? "info" : "danger"} title={sentence(error.message)}>
           {sentence(error.hint)}
         </Notice>
       )}

@@ -2,7 +2,7 @@ import { lazy } from "react";
 import { Link } from "wouter";
 import { vmSubject } from "~/api/availability";
 import type { Vm } from "~/api/generated/schema";
-import { useAllowed, useApi } from "~/api/queries";
+import { useAllowed, useApi, useItems } from "~/api/queries";
 import { MigrationDialog } from "~/components/MigrationDialog";
 import { Page } from "~/components/Page";
 import { PhaseStatus, vmPhase } from "~/components/PhaseStatus";
@@ -13,6 +13,7 @@ import { ConditionNotice } from "~/components/notices";
 import { moveToProjectAction, OtherProjectNotice } from "~/components/ownership";
 import { humanize } from "~/format/text";
 import { exportVmAction } from "~/forms/export";
+import { replicateAction } from "~/forms/site-protect";
 import { POWER_VERBS, SHUT_DOWN, START } from "~/pages/vms/power-verbs";
 import {
   cloneAction,
@@ -53,7 +54,7 @@ export function VmPage({ id, tab }: { id: string; tab?: string }) {
         {(vm) => (
           <>
             <OtherProjectNotice object={vm} />
-            <ConditionNotice condition={vm.condition} />
+            <ConditionNotice condition={vm.condition} remedy={vm.remedy} object={vm.id} />
             <CopyNotices vm={vm} />
             {vm.migration_task && (
               <Notice
@@ -94,7 +95,7 @@ function HeaderStatus({ vm }: { vm: Vm }) {
       <PhaseStatus phase={vmPhase(vm)} />
       {vm.replica_role && (
         <span className="tag">
-          <Link href={paths.search(paths.siteRecoveryTab("replicas"), vm.name)}>
+          <Link href={paths.search(paths.siteRecovery, vm.name)}>
             Replication: {humanize(vm.replica_role)}
           </Link>
         </span>
@@ -105,6 +106,7 @@ function HeaderStatus({ vm }: { vm: Vm }) {
 
 function HeaderActions({ vm }: { vm: Vm }) {
   const subject = vmSubject(vm);
+  const sites = useItems("site_list").filter(({ paired }) => paired && !vm.replica_role);
   const main = vm.intent === "running" && vm.phase !== "failed" ? SHUT_DOWN : START;
   const others = POWER_VERBS.filter((verb) => verb !== main).map((verb) => powerAction(vm, verb));
   return (
@@ -122,6 +124,7 @@ function HeaderActions({ vm }: { vm: Vm }) {
           ...others,
           resourcePoolAction(vm),
           cloneAction(vm),
+          ...sites.map((site) => replicateAction(site, vm.id)),
           convertAction(vm),
           exportVmAction(vm),
           moveToProjectAction("vm", vm),

@@ -5,6 +5,7 @@ import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { addressesOf } from "~/api/vm-usage";
 import { ObjectLink } from "~/components/ObjectLink";
 import { whyNotRunning } from "~/components/PhaseStatus";
+import { RelativeTime } from "~/components/RelativeTime";
 import { ActionButton } from "~/components/actions";
 import { WarningList } from "~/components/notices";
 import { ProjectName } from "~/components/ownership";
@@ -29,6 +30,8 @@ export function VmSummary({ vm }: { vm: Vm }) {
   const spans = useSpansProjects();
   const whyNoGuest = whyNotRunning(vm);
   const usage = useApi("vm_usage_list", { filter: `vm:${vm.id}` }, POLLED).data?.items[0];
+  const replicas = useApi("replica_list", {}, { ...POLLED, enabled: !!vm.replica_role }).data;
+  const point = replicas?.items.find((it) => it.vm === vm.id)?.point_at;
   return (
     <>
       {vm.misplaced && <Notice tone="warning" title={sentence(vm.misplaced)} />}
@@ -86,6 +89,7 @@ export function VmSummary({ vm }: { vm: Vm }) {
                 "Affinity group": vm.affinity?.together,
                 "Anti-affinity group": vm.affinity?.apart,
                 Zone: vm.affinity?.zone,
+                "Newest recovery point": point && <RelativeTime at={point} />,
                 "Last failover": vm.failover && formatDateTime(vm.failover.at),
               }}
             />
