@@ -332,7 +332,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         let memory = ((32 + 96) << 20).to_string();
         for (file, value) in [
             ("memory.max", memory.as_str()),
-            ("pids.max", "386"),
+            ("pids.max", "1026"),
             // They would not count against its memory.
             ("hugetlb.2MB.max", "0"),
             ("hugetlb.2MB.rsvd.max", "0"),

@@ -32,12 +32,13 @@ const OVERHEAD_MIB: u64 = 96;
 const OVERHEAD_SHARE: u64 = 50;
 /// What processes of folders know of files grows with what its guest has cached of them, up to one part in this many.
 const FOLDERS_SHARE: u64 = 4;
-/// Threads besides vCPUs: event loop, disk and network workers, io_uring's own; two for each queue pair that NICs can have.
-const THREADS_BESIDES_VCPUS: u64 = 384;
+/// Tasks besides vCPUs: 256 for 16 I/O threads, 256 for the queues of NICs, and the rest for other
+/// devices, copies and migrations with their io_uring workers.
+const THREADS_BESIDES_VCPUS: u64 = 1024;
 /// The stack, request slots and buffers of an I/O thread.
 const IO_THREAD_BYTES: u64 = 8 << 20;
 /// An I/O thread and the kernel's io_uring workers for it.
-const IO_THREAD_TASKS: u64 = 16;
+const IO_THREAD_TASKS: u64 = 1 + vmm::disk::budget::WORKERS_MAX as u64;
 
 /// Whether all that is in a cgroup dies together when memory runs out; where folders are served it does not.
 const TOGETHER: &str = "memory.oom.group";
@@ -291,12 +292,12 @@ mod tests {
     fn limits_leave_room_beyond_guest_ram() {
         let limits = Limits::for_vm(256, 2, 0, None);
         assert_eq!(limits.memory_max, (256 + 96 + 5) << 20);
-        assert_eq!(limits.pids_max, 386);
+        assert_eq!(limits.pids_max, 1026);
         assert_eq!(limits.cpu_weight, 200);
         assert_eq!(Limits::for_vm(u64::MAX, 255, 255, None).cpu_weight, 10_000);
-        assert_eq!(Limits::for_vm(256, 2, 8, None).pids_max, 392);
+        assert_eq!(Limits::for_vm(256, 2, 8, None).pids_max, 1032);
         assert_eq!(limits.with_io_threads(8, 0), limits);
-        assert_eq!(limits.with_io_threads(60, 8).pids_max, 386 + 528 * 16);
+        assert_eq!(limits.with_io_threads(60, 8).pids_max, 1026 + 528 * 16);
         assert_eq!(limits.huge, None);
         let huge = Limits::for_vm(256, 2, 0, Some(HugePages::Mib2));
         assert_eq!(huge.memory_max, (96 + 5) << 20);

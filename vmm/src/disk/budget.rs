@@ -1,4 +1,4 @@
-//! The most memory that a disk can need, by its size.
+//! The most threads that a disk can need, and the most memory by its size.
 //!
 //! Every allocation that grows with a disk has a term here. The format does not matter, because a
 //! move or a snapshot can turn any disk into a qcow2 chain while the guest runs.
@@ -7,6 +7,9 @@ use super::bitmap::BLOCK_BYTES;
 use super::checkpoints::{CONSUMERS_MAX, FINE_BYTES_MAX};
 use super::point_in_time::EXTENTS_MAX;
 use super::qcow2;
+
+/// The most io_uring workers that the kernel starts for one thread. They count as tasks of the VM.
+pub const WORKERS_MAX: u32 = 15;
 
 /// A merge opens two images beside the guest's chain. A move or a live upgrade opens one chain.
 const CHAINS: u64 = 3;

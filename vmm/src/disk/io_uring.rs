@@ -8,6 +8,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use io_uring::{IoUring, opcode, squeue, types};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use super::budget::WORKERS_MAX;
 use super::holes::HoleMap;
 use super::lanes::Location;
 use super::qcow2::cover::Frozen;
@@ -34,6 +35,9 @@ impl Ring {
         let ring = IoUring::new(ENTRIES)?;
         let event = EventFd::new(EFD_NONBLOCK)?;
         ring.submitter().register_eventfd(event.as_raw_fd())?;
+        // Linux applies the limits to each thread that uses the ring, also to later ones.
+        ring.submitter()
+            .register_iowq_max_workers(&mut [WORKERS_MAX; 2])?;
         Ok(Self { ring, event })
     }
 
@@ -419,5 +423,21 @@ pub(super) mod tests {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4096).unwrap();
         assert_eq!(open(file.into(), Access::ReadWrite).unwrap().size(), 4096);
+    }
+
+    #[test]
+    fn a_thread_that_submits_later_has_the_limit_on_kernel_workers() {
+        if IoUring::new(1).is_err() {
+            return println!("skipped: this kernel refuses io_uring");
+        }
+        let mut disk = UringDisk::new(volume()).unwrap();
+        let submitter = std::thread::spawn(move || {
+            run(&mut disk, DiskOp::Flush, &[]).unwrap();
+            // Zeroes only query the calling thread's limits.
+            let (ring, mut limits) = (disk.ring.ring.submitter(), [0; 2]);
+            ring.register_iowq_max_workers(&mut limits).unwrap();
+            limits
+        });
+        assert_eq!(submitter.join().unwrap(), [WORKERS_MAX; 2]);
     }
 }
