@@ -5,7 +5,6 @@
 
 use super::bitmap::BLOCK_BYTES;
 use super::checkpoints::{CONSUMERS_MAX, FINE_BYTES_MAX};
-use super::point_in_time::EXTENTS_MAX;
 use super::qcow2;
 
 /// The most io_uring workers that the kernel starts for one thread. They count as tasks of the VM.
@@ -18,8 +17,6 @@ const L2_SPAN_BYTES: u64 = 512 << 20;
 /// A layer's memory for each L2 table: the L1 entry, its share of the refcount table, and both
 /// offsets in a B-tree.
 const L2_INDEX_BYTES: u64 = 64;
-/// An extent of a point in time, in its B-tree or in the list of free scratch space.
-const EXTENT_BYTES: u64 = 80;
 
 /// An upper bound for a disk of `size` bytes, under any combination of operations.
 pub fn memory_bytes(size: u64) -> u64 {
@@ -28,8 +25,8 @@ pub fn memory_bytes(size: u64) -> u64 {
     let chains = CHAINS * (qcow2::memory_bytes(size) + layers);
     // The holes and the data of a raw file, and the dirty blocks of a move or a migration.
     let mirror = 3 * bitmap(size);
-    let extents = (size / BLOCK_BYTES).min(EXTENTS_MAX as u64);
-    let point_in_time = bitmap(size) + extents * EXTENT_BYTES;
+    // Three bitmaps, a copy of one for the reader, and the index of the scratch file.
+    let point_in_time = 5 * bitmap(size);
     // Two checkpoints for each consumer and two temporary ones, in both processes of an upgrade.
     let change_logs = 2 * (2 * CONSUMERS_MAX as u64 + 2) * bitmap(size.min(FINE_BYTES_MAX));
     // The bits, and a copy for reading or saving them.

@@ -165,16 +165,16 @@ mod tests {
             cgroups.allow(vm, vec![allowance]).unwrap();
             limit_mib() - 1116
         };
-        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 128);
-        assert_eq!(allow(Allowance::disk(a, 1 << 40)), 994);
-        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 994);
-        assert_eq!(allow(Allowance::encryption(a)), 994 + 8);
+        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 88);
+        assert_eq!(allow(Allowance::disk(a, 1 << 40)), 962);
+        assert_eq!(allow(Allowance::disk(a, 32 << 30)), 962);
+        assert_eq!(allow(Allowance::encryption(a)), 962 + 8);
         cgroups.release_disk(vm, &disk_id(a)).unwrap();
-        assert_eq!(allow(Allowance::disk(b, 32 << 30)), 994 + 8);
-        assert_eq!(allow(Allowance::disk(b, 64 << 40)), 2128);
-        assert_eq!(allow(Allowance::hot_plug(5000)), 2128 + 100);
+        assert_eq!(allow(Allowance::disk(b, 32 << 30)), 962 + 8);
+        assert_eq!(allow(Allowance::disk(b, 64 << 40)), 2600);
+        assert_eq!(allow(Allowance::hot_plug(5000)), 2600 + 100);
         cgroups.set_memory(vm, 2000).unwrap();
-        assert_eq!(limit_mib(), 2136 + 2128 + 100);
+        assert_eq!(limit_mib(), 2136 + 2600 + 100);
         assert!(cgroups.allow(VmId::mint(), Vec::new()).is_err());
     }
 }

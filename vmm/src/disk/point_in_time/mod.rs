@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::client::Client;
 pub(super) use self::copier::Copier;
-pub(super) use self::preserved::{EXTENTS_MAX, Preserved};
+pub(super) use self::preserved::Preserved;
 pub use self::server::Server;
 use super::checkpoints::NewCheckpoint;
 

@@ -1,24 +1,29 @@
 //! Copy-before-write: keeps the old content of blocks that the guest changes.
+//!
+//! The scratch file is sparse. Each segment of a disk gets a place there when it first needs one,
+//! and bitmaps say which blocks are stored, so memory does not grow with the guest's writes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{preadv, pwritev, retry_on_intr};
 
 use crate::crypt::Key;
 use crate::disk::bitmap::{BLOCK_BYTES, DirtyBitmap, whole_blocks};
 use crate::disk::extents::{self, BATCH_BYTES, Buffer};
-use crate::disk::handle::locked;
 use crate::disk::{Allocation, DiskBackend};
 
-/// The most separate extents of a point in time. Their index takes about 25 MiB.
-pub(in crate::disk) const EXTENTS_MAX: usize = 1 << 19;
+/// The part of a disk that is contiguous in the scratch file.
+const SEGMENT_BYTES: u64 = 32 << 20;
+/// The most that one allocation query covers, which bounds its search of the bitmaps.
+const QUERY_BYTES: u64 = 64 << 30;
 /// How long copying may delay one request, such as one that zeroes a whole disk.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -29,9 +34,8 @@ pub(super) struct Session {
     /// Encrypts the scratch file. It exists only in this process.
     key: Option<Key>,
     used_bytes: AtomicU64,
-    /// Parts of the scratch file whose content the reader has released.
-    free: Mutex<Vec<Range<u64>>>,
-    extents: AtomicUsize,
+    /// The position of the next segment.
+    end: AtomicU64,
     failure: OnceLock<String>,
 }
 
@@ -42,8 +46,7 @@ impl Session {
             scratch_bytes,
             key,
             used_bytes: AtomicU64::new(0),
-            free: Mutex::default(),
-            extents: AtomicUsize::new(0),
+            end: AtomicU64::new(0),
             failure: OnceLock::new(),
         })
     }
@@ -55,44 +58,17 @@ impl Session {
         }
     }
 
-    /// Stores `bytes`, unless they are all zero.
-    fn place_for(&self, bytes: &[u8]) -> io::Result<Place> {
-        match extents::is_zero(bytes) {
-            true => Ok(Place::Zeroes),
-            false => self.store(bytes).map(Place::Scratch),
+    /// Returns the space of stored blocks. If the file system cannot, they still count as used.
+    fn free(&self, position: u64, len: u64) {
+        let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        if fallocate(&self.scratch, punch, position, len).is_ok() {
+            self.used_bytes.fetch_sub(len, Ordering::Relaxed);
         }
     }
 
-    /// Takes `len` bytes from the part of the scratch file that was freed last, if they fit.
-    fn reuse(&self, len: u64) -> Option<u64> {
-        let mut free = locked(&self.free);
-        let last = free.last_mut().filter(|it| it.end - it.start >= len)?;
-        let position = last.start;
-        last.start += len;
-        if last.end - last.start < BLOCK_BYTES {
-            free.pop();
-        }
-        Some(position)
-    }
-
-    /// Accounts for an extent of `len` bytes that has been removed.
-    fn forget(&self, place: Place, len: u64) {
-        self.extents.fetch_sub(1, Ordering::Relaxed);
-        let mut free = locked(&self.free);
-        if let Place::Scratch(position) = place
-            && len >= BLOCK_BYTES
-            && free.len() < EXTENTS_MAX
-        {
-            free.push(position..position + len);
-        }
-    }
-
-    /// Writes to the scratch file and returns the position.
-    fn store(&self, bytes: &[u8]) -> io::Result<u64> {
+    fn store(&self, position: u64, bytes: &[u8]) -> io::Result<()> {
         let len = bytes.len() as u64;
-        let append = || self.used_bytes.fetch_add(len, Ordering::Relaxed);
-        let position = self.reuse(len).unwrap_or_else(append);
-        if position + len > self.scratch_bytes {
+        if self.used_bytes.fetch_add(len, Ordering::Relaxed) + len > self.scratch_bytes {
             return Err(io::Error::other(format!(
                 "the scratch file is full ({} MiB); free space on the host's data partition",
                 self.scratch_bytes >> 20
@@ -111,7 +87,7 @@ impl Session {
                 count => done += count,
             }
         }
-        Ok(position)
+        Ok(())
     }
 
     fn load(&self, position: u64, bytes: &mut [u8]) -> io::Result<()> {
@@ -145,25 +121,19 @@ enum Place {
     Scratch(u64),
 }
 
-impl Place {
-    fn advanced(self, bytes: u64) -> Self {
-        match self {
-            Self::Scratch(position) => Self::Scratch(position + bytes),
-            other => other,
-        }
-    }
-}
-
 /// One disk's part of a point in time. Methods with a backend need it to be idle.
 pub(in crate::disk) struct Preserved {
     session: Arc<Session>,
     /// The disk's size at the point in time.
     size: u64,
-    /// Ranges of whole blocks by their start, each with its end.
-    extents: BTreeMap<u64, (u64, Place)>,
+    /// The blocks that the guest may change: they are stored, were zero, or are released.
+    settled: DirtyBitmap,
+    /// The blocks that are in the scratch file.
+    stored: DirtyBitmap,
     /// The blocks that the reader no longer needs.
-    released: Option<DirtyBitmap>,
-    buffer: Buffer,
+    released: DirtyBitmap,
+    /// The positions in the scratch file, by segment number.
+    segments: BTreeMap<u64, u64>,
 }
 
 impl Preserved {
@@ -171,9 +141,10 @@ impl Preserved {
         Self {
             session,
             size,
-            extents: BTreeMap::new(),
-            released: None,
-            buffer: Buffer::default(),
+            settled: DirtyBitmap::new(size),
+            stored: DirtyBitmap::new(size),
+            released: DirtyBitmap::new(size),
+            segments: BTreeMap::new(),
         }
     }
 
@@ -186,8 +157,7 @@ impl Preserved {
         self.session.failure.get_or_init(|| cause.to_owned());
     }
 
-    /// Stops preserving the whole blocks within `range`, and drops the extents that consist of
-    /// released blocks.
+    /// Stops preserving the whole blocks within `range`, and frees their scratch space.
     pub(super) fn release(&mut self, range: Range<u64>) {
         let size = self.size;
         let start = range.start.min(size).next_multiple_of(BLOCK_BYTES);
@@ -195,32 +165,25 @@ impl Preserved {
             end if end >= size => size,
             end => end / BLOCK_BYTES * BLOCK_BYTES,
         };
-        if start >= end {
-            return;
+        let mut at = self.stored.clean_end(start..end);
+        while at < end
+            && let (next, Place::Scratch(position)) = self.locate(at..end)
+        {
+            self.session.free(position, next - at);
+            self.stored.clear(at..next);
+            at = self.stored.clean_end(next..end);
         }
-        let released = self.released.get_or_insert_with(|| DirtyBitmap::new(size));
-        released.mark(start..end);
-        let covers = |range: Range<u64>| released.run_end(range.clone()) == Some(range.end);
-        let before = self.extents.range(..end).rev();
-        let overlapping = before.take_while(|(_, (last, _))| *last > start);
-        // Testing the last byte first keeps a long extent from being scanned at every call.
-        let obsolete = overlapping.filter_map(|(&first, &(last, place))| {
-            (covers(last - 1..last) && covers(first..last)).then_some((first, last, place))
-        });
-        for (first, last, place) in Vec::from_iter(obsolete) {
-            self.extents.remove(&first);
-            self.session.forget(place, last - first);
-        }
+        self.settled.mark(start..end);
+        self.released.mark(start..end);
     }
 
     /// Fails if the reader has released a part of `range`.
     fn check_kept(&self, range: Range<u64>) -> io::Result<()> {
-        match &self.released {
-            Some(released) if released.clean_end(range.clone()) < range.end => Err(
-                io::Error::other("the reader asked for blocks that it has released"),
-            ),
-            _ => Ok(()),
+        if self.released.clean_end(range.clone()) < range.end {
+            let message = "the reader asked for blocks that it has released";
+            return Err(io::Error::other(message));
         }
+        Ok(())
     }
 
     /// Whether a change to `range` would destroy content that the reader may still need.
@@ -236,8 +199,22 @@ impl Preserved {
 
     /// Keeps the old content of needed blocks, which begin at `offset`.
     pub(super) fn keep(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let place = self.session.place_for(bytes)?;
-        self.insert(offset..offset + bytes.len() as u64, place)
+        let end = offset + bytes.len() as u64;
+        let mut at = if extents::is_zero(bytes) { end } else { offset };
+        while at < end {
+            let next = end.min(segment_end(at));
+            let append = || self.session.end.fetch_add(SEGMENT_BYTES, Ordering::Relaxed);
+            let segment = self
+                .segments
+                .entry(at / SEGMENT_BYTES)
+                .or_insert_with(append);
+            let piece = &bytes[(at - offset) as usize..(next - offset) as usize];
+            self.session.store(*segment + at % SEGMENT_BYTES, piece)?;
+            self.stored.mark(at..next);
+            at = next;
+        }
+        self.settled.mark(offset..end);
+        Ok(())
     }
 
     /// Copies the blocks of `range` that are only on the disk.
@@ -247,77 +224,50 @@ impl Preserved {
         range: Range<u64>,
     ) -> io::Result<()> {
         let (mut range, started) = (whole_blocks(range, self.size), Instant::now());
+        let mut buffer = Buffer::default();
         while let Some(run) = self.next_on_disk(range.clone()) {
             if started.elapsed() > DELAY_MAX {
                 let message = "preserving the old data of a large write took too long";
                 return Err(io::Error::other(message));
             }
-            let (end, place) = match zeroes_end(disk, run.clone())? {
-                Some(end) => (end, Place::Zeroes),
-                None => self.copy(disk, run.clone())?,
-            };
-            self.insert(run.start..end, place)?;
-            range.start = end;
+            if let Some(end) = zeroes_end(disk, run.clone())? {
+                self.settled.mark(run.start..end);
+                range.start = end;
+                continue;
+            }
+            range.start = run.end.min(run.start + BATCH_BYTES as u64);
+            let bytes = &mut buffer.bytes()[..(range.start - run.start) as usize];
+            extents::read(disk, run.start, bytes)?;
+            self.keep(run.start, bytes)?;
         }
-        Ok(())
-    }
-
-    fn copy(&mut self, disk: &mut dyn DiskBackend, run: Range<u64>) -> io::Result<(u64, Place)> {
-        let len = (run.end - run.start).min(BATCH_BYTES as u64);
-        let bytes = &mut self.buffer.bytes()[..len as usize];
-        extents::read(disk, run.start, bytes)?;
-        Ok((run.start + len, self.session.place_for(bytes)?))
-    }
-
-    fn insert(&mut self, range: Range<u64>, place: Place) -> io::Result<()> {
-        if let Some((start, (end, before))) = self.extents.range_mut(..range.start).next_back()
-            && *end == range.start
-            && before.advanced(*end - start) == place
-        {
-            *end = range.end;
-            return Ok(());
-        }
-        if self.session.extents.fetch_add(1, Ordering::Relaxed) >= EXTENTS_MAX {
-            let message = format!("the guest changed more than {EXTENTS_MAX} separate extents");
-            return Err(io::Error::other(message));
-        }
-        self.extents.insert(range.start, (range.end, place));
         Ok(())
     }
 
     /// The place of the first byte of `range`, and how far within the range it applies.
     fn locate(&self, range: Range<u64>) -> (u64, Place) {
-        match self.extents.range(..=range.start).next_back() {
-            Some((start, (end, place))) if *end > range.start => {
-                (range.end.min(*end), place.advanced(range.start - start))
-            }
-            _ => {
-                let next = self.extents.range(range.clone()).next();
-                (next.map_or(range.end, |(start, _)| *start), Place::Disk)
-            }
+        let start = range.start;
+        if let Some(end) = self
+            .stored
+            .run_end(start..range.end.min(segment_end(start)))
+        {
+            let segment = self.segments[&(start / SEGMENT_BYTES)];
+            return (end, Place::Scratch(segment + start % SEGMENT_BYTES));
+        }
+        match self.settled.run_end(range.clone()) {
+            Some(end) => (self.stored.clean_end(start..end), Place::Zeroes),
+            None => (self.settled.clean_end(range), Place::Disk),
         }
     }
 
-    fn next_on_disk(&self, mut range: Range<u64>) -> Option<Range<u64>> {
-        while !range.is_empty() {
-            range.start = match (self.locate(range.clone()), &self.released) {
-                ((end, Place::Disk), None) => return Some(range.start..end),
-                ((end, Place::Disk), Some(released)) => match released.run_end(range.start..end) {
-                    Some(skipped) => skipped,
-                    None => return Some(range.start..released.clean_end(range.start..end)),
-                },
-                ((end, _), _) => end,
-            };
-        }
-        None
+    fn next_on_disk(&self, range: Range<u64>) -> Option<Range<u64>> {
+        let start = self.settled.run_end(range.clone()).unwrap_or(range.start);
+        (start < range.end).then(|| start..self.settled.clean_end(start..range.end))
     }
 
-    /// The ranges that are in the scratch file, in order.
-    pub(super) fn copied(&self) -> io::Result<Vec<Range<u64>>> {
+    /// The blocks that are in the scratch file.
+    pub(super) fn copied(&self) -> io::Result<DirtyBitmap> {
         self.check_kept(0..self.size)?;
-        let extents = self.extents.iter();
-        let copied = extents.filter(|(_, (_, place))| *place != Place::Zeroes);
-        Ok(copied.map(|(start, (end, _))| *start..*end).collect())
+        Ok(self.stored.clone())
     }
 
     /// Reads whole sectors as they were at the point in time.
@@ -348,8 +298,8 @@ impl Preserved {
         disk: &mut dyn DiskBackend,
         offset: u64,
     ) -> io::Result<(bool, u64)> {
-        self.check_kept(offset..self.size)?;
-        let (end, place) = self.locate(offset..self.size);
+        let (end, place) = self.locate(offset..self.size.min(offset + QUERY_BYTES));
+        self.check_kept(offset..end)?;
         if place != Place::Disk {
             return Ok((place != Place::Zeroes, end));
         }
@@ -359,6 +309,10 @@ impl Preserved {
         let (_, len) = disk.allocation(offset, end - offset)?;
         Ok((true, end.min((offset + len).next_multiple_of(BLOCK_BYTES))))
     }
+}
+
+fn segment_end(offset: u64) -> u64 {
+    (offset + 1).next_multiple_of(SEGMENT_BYTES)
 }
 
 /// The end of the blocks at the start of `run` that are known to read as zeroes, if there are any.

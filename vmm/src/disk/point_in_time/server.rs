@@ -104,8 +104,8 @@ impl Server {
                 }
                 Request::Changed(wire::CAN_RELEASE) => send_frame(socket, wire::RANGES, &[]),
                 Request::Changed(wire::PRESERVED) => {
-                    let ranges = self.with(disk, |preserved, _| preserved.copied())?;
-                    send_ranges(socket, ranges.into_iter().map(Ok))
+                    let blocks = self.with(disk, |preserved, _| preserved.copied())?;
+                    send_ranges(socket, blocks.runs().map(Ok))
                 }
                 Request::Changed(since) => {
                     let changes = locked(&disk.0.disk)

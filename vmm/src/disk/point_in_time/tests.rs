@@ -643,3 +643,30 @@ fn an_encrypted_disk_is_exported_as_plaintext_through_an_encrypted_scratch_file(
     assert!(!has_plaintext(scratch.path()));
     point.close();
 }
+
+#[test]
+fn the_number_of_scattered_changes_is_not_limited() {
+    const WRITES: u64 = 600_000;
+    const STRIDE: u64 = 2 * BLOCK_BYTES;
+    let volume = Volume::new(LAYOUTS[0]);
+    volume.top.as_file().set_len(WRITES * STRIDE).unwrap();
+    let mut disk = volume.chain(Access::ReadWrite).open(0).unwrap();
+    let session = preserved::Session::new(tempfile::tempfile().unwrap(), 1 << 20, new_key());
+    let mut preserved = Preserved::new(session, disk.size());
+    // Crosses into a segment that already has an earlier place in the scratch file.
+    let (start, old) = ((32 << 20) - BLOCK_BYTES, vec![7; 3 * BLOCK_BYTES as usize]);
+    let (first, last) = old.split_at(STRIDE as usize);
+    preserved.keep(start + STRIDE, last).unwrap();
+    preserved.keep(start, first).unwrap();
+    let zeroes = vec![0; BLOCK_BYTES as usize];
+    for offset in (1000..WRITES).map(|it| it * STRIDE) {
+        preserved.keep(offset, &zeroes).unwrap();
+        assert_eq!(
+            preserved.next_needed(offset..offset + STRIDE),
+            Some(offset + BLOCK_BYTES..offset + STRIDE)
+        );
+    }
+    let mut found = vec![0; old.len()];
+    preserved.read(&mut *disk, start, &mut found).unwrap();
+    assert!(found == old);
+}
