@@ -219,6 +219,10 @@ impl DiskBackend for EncryptedDisk {
         self.disk.allocation(offset, len)
     }
 
+    fn chain_allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
+        self.disk.chain_allocation(offset, len)
+    }
+
     fn watermark(&self) -> Option<Watermark> {
         self.disk.watermark()
     }

@@ -214,6 +214,11 @@ pub trait DiskBackend: Send {
         Ok((Allocation::Data, len))
     }
 
+    /// Like [`Self::allocation`], but also asks the backing files.
+    fn chain_allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
+        self.allocation(offset, len)
+    }
+
     /// The allocation watermark, if the top file is an image on a block device. Never waits.
     fn watermark(&self) -> Option<Watermark> {
         None

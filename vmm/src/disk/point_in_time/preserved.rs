@@ -306,7 +306,7 @@ impl Preserved {
         if let Some(end) = zeroes_end(disk, offset..end)? {
             return Ok((false, end));
         }
-        let (_, len) = disk.allocation(offset, end - offset)?;
+        let (_, len) = disk.chain_allocation(offset, end - offset)?;
         Ok((true, end.min((offset + len).next_multiple_of(BLOCK_BYTES))))
     }
 }
@@ -317,7 +317,7 @@ fn segment_end(offset: u64) -> u64 {
 
 /// The end of the blocks at the start of `run` that are known to read as zeroes, if there are any.
 fn zeroes_end(disk: &mut dyn DiskBackend, run: Range<u64>) -> io::Result<Option<u64>> {
-    let (allocation, len) = disk.allocation(run.start, run.end - run.start)?;
+    let (allocation, len) = disk.chain_allocation(run.start, run.end - run.start)?;
     let end = match run.start + len {
         end if end >= run.end => run.end,
         end => end / BLOCK_BYTES * BLOCK_BYTES,

@@ -19,6 +19,7 @@ use crate::report;
 
 /// A multiple of every sector size.
 const SECTOR_BYTES_MAX: u64 = 4096;
+const FRAME_RANGES: usize = 64;
 
 /// An open point in time. Dropping it ends copy-before-write; its checkpoint remains.
 pub struct Server {
@@ -200,7 +201,8 @@ fn send_ranges(
     mut ranges: impl Iterator<Item = io::Result<Range<u64>>>,
 ) -> io::Result<()> {
     loop {
-        let batch = ranges.by_ref().take(wire::RANGES_MAX);
+        // Small frames show the reader that a slow scan advances.
+        let batch = ranges.by_ref().take(FRAME_RANGES);
         let batch = batch.collect::<io::Result<Vec<_>>>()?;
         let payload = wire::encode(batch.iter().flat_map(|range| [range.start, range.end]));
         send_frame(socket, wire::RANGES, &payload)?;

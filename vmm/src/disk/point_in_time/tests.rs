@@ -670,3 +670,28 @@ fn the_number_of_scattered_changes_is_not_limited() {
     preserved.read(&mut *disk, start, &mut found).unwrap();
     assert!(found == old);
 }
+
+#[test]
+fn the_holes_below_snapshots_are_not_listed_as_allocated() {
+    for key in [None, new_key()] {
+        let (volume, disks) = (Volume::with_key(LAYOUTS[0], key), Disks::default());
+        let mut guest = open(&disks, "d", &volume);
+        let blocks = [1_u64, 3, 5]
+            .map(|mib| mib << 20)
+            .map(|it| it..it + BLOCK_BYTES);
+        for block in &blocks {
+            write(&mut *guest, block.start, &[1; 512]).unwrap();
+            flush(&mut *guest).unwrap();
+            let overlay = Volume::new(LAYOUTS[2]).files().remove(0);
+            disks
+                .get("d")
+                .unwrap()
+                .prepare_overlay(overlay)
+                .unwrap()
+                .install();
+        }
+        let point = Point::take(&disks, checkpoint(1, 0, None));
+        assert_eq!(point.client.allocated(0).unwrap(), blocks);
+        point.close();
+    }
+}

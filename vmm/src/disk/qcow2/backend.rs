@@ -21,9 +21,11 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::cover::Frozen;
 use super::header::Header;
 use super::image::Image;
+use super::layer::Layer;
 use super::pieces::Pieces;
 use super::queue::Queue;
 use crate::disk::handle::locked;
+use crate::disk::holes::HoleMap;
 use crate::disk::lanes::Location;
 use crate::disk::{Allocation, Blocks, DiskBackend, DiskOp, IoVec, Watermark};
 
@@ -40,6 +42,8 @@ pub struct Qcow2Disk {
     done: VecDeque<(u64, io::Result<u32>)>,
     event: EventFd,
     is_activated: bool,
+    /// Of the raw base file. A merge changes that file only where an overlay hides it.
+    base_holes: HoleMap,
 }
 
 /// Positions of the tasks that can continue.
@@ -68,6 +72,7 @@ impl Qcow2Disk {
         };
         Ok(Self {
             image: Arc::new(image),
+            base_holes: HoleMap::default(),
             tasks: Vec::new(),
             idle: Vec::new(),
             woken: Woken::default(),
@@ -225,6 +230,29 @@ impl DiskBackend for Qcow2Disk {
     fn allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
         self.drain();
         Ok(self.image.block_on(self.image.allocation(offset, len))?)
+    }
+
+    fn chain_allocation(&mut self, offset: u64, len: u64) -> io::Result<(Allocation, u64)> {
+        let (mut allocation, mut len) = self.allocation(offset, len)?;
+        let mut below = self.image.below.as_ref();
+        while allocation == Allocation::Backing
+            && let Some(layer) = below.take()
+        {
+            let rest = len.min(layer.size().saturating_sub(offset));
+            (allocation, len) = match layer.get() {
+                _ if rest == 0 => (Allocation::Hole, len),
+                Layer::Image(image) => {
+                    below = image.below.as_ref();
+                    image.block_on(image.allocation(offset, rest))?
+                }
+                Layer::Raw(storage) => match storage.raw_file() {
+                    Some(file) => self.base_holes.allocation(file, offset, rest)?,
+                    None => break,
+                },
+                Layer::Disk(_) | Layer::Later(_) | Layer::Withheld => break,
+            };
+        }
+        Ok((allocation, len))
     }
 
     fn watermark(&self) -> Option<Watermark> {

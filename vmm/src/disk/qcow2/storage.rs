@@ -49,6 +49,10 @@ pub(super) trait Volume: Send + Sync {
         0
     }
 
+    fn raw_file(&self) -> Option<&RawFile> {
+        None
+    }
+
     fn enable_direct(&self) -> io::Result<()> {
         Ok(())
     }
@@ -85,6 +89,10 @@ impl Volume for RawFile {
 
     fn measure(&self) -> io::Result<u64> {
         Ok(seek(self.file(), SeekFrom::End(0))?)
+    }
+
+    fn raw_file(&self) -> Option<&RawFile> {
+        Some(self)
     }
 
     fn hole(&self, offset: u64, len: u64) -> u64 {
@@ -296,6 +304,10 @@ impl Storage {
 
     pub(super) fn end(&self) -> u64 {
         self.end.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn raw_file(&self) -> Option<&RawFile> {
+        self.volume.raw_file()
     }
 
     /// See [`Volume::hole`].
