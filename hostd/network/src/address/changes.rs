@@ -83,9 +83,8 @@ pub(super) async fn maintain_devices(
         let devices = devices.and(observe_links(&netlink, &progress).await);
         let address = ipv6.apply(&netlink, &settings, interface).await;
         let problem = devices.and(address).err().map(|error| chain(&error));
-        let switch_ports = netlink.links().await.map(|links| lldp.poll(&links));
         progress.send_modify(|progress| {
-            progress.switch_ports = switch_ports.unwrap_or_default();
+            progress.switch_ports = lldp.poll(&progress.links);
             if problem.is_some() && problem != progress.problem {
                 warn!(problem, "the network settings are not fully applied");
             }
