@@ -11,9 +11,10 @@ import sys
 import tempfile
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from .job import INSTALLS, KINDS, SUITES, BenchError, Job, Sample
-from .report import report
+from .report import RANKED_RUNS_MIN, report
 
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[2]
@@ -67,7 +68,7 @@ def parse_arguments() -> argparse.Namespace:
         help=f"a VMM to measure; the kinds are {', '.join(KINDS)}",
     )
     parser.add_argument("--suites", type=parse_suites, help=f"any of {','.join(SUITES)}")
-    parser.add_argument("--runs", type=int, default=5)
+    parser.add_argument("--runs", type=int, help="of each workload [5; migrations: 10]")
     parser.add_argument("--minutes", type=float, help="skip migration runs that would end later")
     parser.add_argument("--seconds", type=float, help="of each disk and network workload [1]")
     parser.add_argument("--downtime-ms", type=int, default=100, help="the migrations' target")
@@ -80,7 +81,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--output", type=Path, default=REPOSITORY / "target/bench")
     parser.add_argument("--verbose", action="store_true", help="print what the VMMs report")
     arguments = parser.parse_args()
-    if arguments.runs < 1:
+    if arguments.runs is not None and arguments.runs < 1:
         parser.error("--runs must be at least 1")
     if len(dict(arguments.vmms)) < len(arguments.vmms):
         parser.error("name VMMs of the same kind differently, as in qemu:new=PROGRAM")
@@ -174,13 +175,14 @@ def prepare(shared: Path, job: Job) -> list[str]:
     return arguments
 
 
-def main() -> None:
-    arguments = parse_arguments()
+def measure(arguments: argparse.Namespace, suites: list[str]) -> tuple[str, Any]:
+    """Boots a host for these suites. Returns the report and the results."""
+    migrates = "migration" in suites
     mode, cpu = accelerator(arguments.counted)
     job = Job(
         vmms=dict(arguments.vmms),
-        suites=arguments.suites or list(SUITES[:2] if arguments.counted else SUITES),
-        runs=arguments.runs,
+        suites=suites,
+        runs=arguments.runs or (RANKED_RUNS_MIN if migrates else 5),
         minutes=arguments.minutes,
         seconds=arguments.seconds or (0.1 if arguments.counted else 1.0),
         downtime_ms=arguments.downtime_ms,
@@ -193,6 +195,10 @@ def main() -> None:
     # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
     patched = [] if "kvm" in cpu else sorted(USER_CACHE.glob("qemu/*/qemu-system-x86_64"))
     qemu = patched[0] if patched else "qemu-system-x86_64"
+    if migrates and "kvm" not in cpu and not arguments.counted:
+        if not patched:
+            raise BenchError("migrations need two emulated CPUs, and so the QEMU of `make qemu`")
+        cpu += ["-smp", "2"]
     # Huge pages for the emulator's table of translated code, as in the testbed.
     os.environ["GLIBC_TUNABLES"] = "glibc.malloc.hugetlb=1"
     with tempfile.TemporaryDirectory(prefix="bench-vmm-") as directory:
@@ -203,7 +209,21 @@ def main() -> None:
         results = json.loads((shared / "results.json").read_text())
     samples = [Sample(**sample) for sample in results["samples"]]
     text = f"{mode}; {results['host']}. Medians of {job.runs}, with their range.\n\n"
-    text += report(samples, job)
+    return text + report(samples, job), results
+
+
+def main() -> None:
+    arguments = parse_arguments()
+    suites = arguments.suites or list(SUITES[:2] if arguments.counted else SUITES)
+    # Migrations get a host of their own, with CPUs for each side.
+    others = [suite for suite in suites if suite != "migration"]
+    parts = [measure(arguments, others)] if others else []
+    if "migration" in suites:
+        parts.append(measure(arguments, ["migration"]))
+    text = "\n".join(table for table, _ in parts)
+    results: dict[str, Any] = {"host": "; ".join(part["host"] for _, part in parts)}
+    for key in ("samples", "failures"):
+        results[key] = [item for _, part in parts for item in part[key]]
     arguments.output.mkdir(parents=True, exist_ok=True)
     (arguments.output / "vmm.md").write_text(text)
     (arguments.output / "vmm.json").write_text(json.dumps(results))

@@ -2,12 +2,11 @@
 
 import hashlib
 import json
-import time
 import uuid
 from pathlib import Path
 from typing import Any
 
-from .host import INITRD, KERNEL, WORK, Lan, Process, sh, wait_until
+from .host import INITRD, KERNEL, SIDE_CPUS, WORK, Lan, Process, sh, wait_until
 from .job import INSTALLS, BenchError
 from .vmms import CMDLINE, MAC, MEMORY_MIB, Migration, Migrator, request, throttle_in
 
@@ -39,6 +38,7 @@ class Daemon:
             cp {program} {directory}/run/hostd
             echo +cpu +cpuset +memory +pids +hugetlb >/sys/fs/cgroup/cgroup.subtree_control
             mkdir {cgroup}
+            echo {SIDE_CPUS[number][0]}-{SIDE_CPUS[number][-1]} >{cgroup}/cpuset.cpus
             ip netns add {self.name}
             ip link add {self.name} master {lan.bridge} up type veth peer eth0 netns {self.name}
         """)
@@ -137,7 +137,6 @@ class Cluster(Migrator):
         self.side = 1 - self.side
         first, to = self.daemons[0], self.daemons[self.side].name
         record = first.finish(first.call("POST", "vms/guest/migrate", {"to": to}))["migration"]
-        time.sleep(0.5)
         return Migration(record["downtime_ms"], record["total_ms"], json.dumps(record))
 
     def review(self, migration: Migration) -> tuple[float | None, str]:

@@ -15,6 +15,8 @@ SHARED = Path("/run/shared")
 WORK = Path("/srv/bench")
 KERNEL, INITRD, LOAD = WORK / "vmlinux", WORK / "initrd", WORK / "load"
 CPUS = len(os.sched_getaffinity(0))
+# The CPUs of a migration's two sides, which share one only if the host has no more.
+SIDE_CPUS = (range(CPUS // 2), range(CPUS - CPUS // 2, CPUS)) if CPUS > 1 else (range(1), range(1))
 # Enough for an emulated host on a busy machine.
 TIMEOUT_S = 600
 
@@ -92,8 +94,10 @@ def counters() -> dict[str, int]:
 class Process:
     """A child whose output is read only on request, so that it costs nothing in between."""
 
-    def __init__(self, *command: str | Path) -> None:
+    def __init__(self, *command: str | Path, cpus: range | None = None) -> None:
         self.name = Path(command[0]).name
+        if cpus:
+            command = ("taskset", "-c", f"{cpus[0]}-{cpus[-1]}", *command)
         self.output = b""
         self.started = time.monotonic()
         self.child = subprocess.Popen(

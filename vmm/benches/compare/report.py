@@ -1,11 +1,14 @@
 """Turns samples into a Markdown table."""
 
+from math import sqrt
 from statistics import median
 
 from .job import Job, Sample
 
 # Fewer runs have no meaningful range.
 VERDICT_RUNS_MIN = 3
+# Ranges only widen with more runs, so from this number on their ranks decide.
+RANKED_RUNS_MIN = 10
 
 
 def number(value: float) -> str:
@@ -19,14 +22,24 @@ def cell(values: list[float], runs: int) -> str:
     return text if len(values) == runs else f"{text}, {len(values)} runs"
 
 
+def rank_score(values: list[float], base: list[float]) -> float:
+    """The z-score of the Mann-Whitney U test, positive for larger values. Ties understate it."""
+    excess = sum((value > other) - (value < other) for value in values for other in base) / 2
+    return excess / sqrt(len(values) * len(base) * (len(values) + len(base) + 1) / 12)
+
+
 def comparison(metric: str, values: list[float], base: list[float]) -> str:
-    """The ratio of the medians. A difference counts only if the ranges do not overlap."""
+    """The ratio of the medians, and whether the difference exceeds the noise."""
     if not values or not base:
         return "-"
     # A migration's title can name a rate, so only what follows it decides.
     more_is_better = "/s" in metric.rpartition(": ")[2]
     if min(len(values), len(base)) < VERDICT_RUNS_MIN:
         verdict = "too few runs"
+    elif min(len(values), len(base)) >= RANKED_RUNS_MIN:
+        score = rank_score(values, base)
+        side = "ahead" if (score > 0) == more_is_better else "behind"
+        verdict = side if abs(score) > 1.96 else "within the noise"
     elif min(values) <= max(base) and min(base) <= max(values):
         verdict = "ranges overlap"
     else:

@@ -38,6 +38,8 @@ NETWORK_WORKLOADS = {
     "TCP echo": ("echo", "round trips", 1),
 }
 DIRTY_RATES = {"Idle": 0, "4,000 pages/s": 4000}
+# How long the client continues after the clean-up of a migration.
+SETTLE_S = 0.5
 FAILURES = (BenchError, OSError, subprocess.SubprocessError)
 
 
@@ -163,6 +165,7 @@ class Suites:
         try:
             client.wait_for("answering")
             migration = migrator.migrate(self.job.downtime_ms)
+            time.sleep(SETTLE_S)
             _, *long_gaps, result = client.finish().splitlines()
             gap_ms, _, lost = map(float, result.split())
         finally:
@@ -196,10 +199,12 @@ class Suites:
         # Run 0 boots, and copies the daemons' images to the second host.
         for run in range(self.job.runs + 1):
             started = time.monotonic()
+            # Each workload then alternates its direction. Only one of the daemons is the leader.
+            workloads = sorted(DIRTY_RATES.items(), key=lambda it: it[1], reverse=run % 2 == 0)
             for name, migrator in list(migrators.items()):
                 try:
                     if run:
-                        for title, rate in DIRTY_RATES.items():
+                        for title, rate in workloads:
                             self.migrate(name, migrator, f"Migration, {title.lower()}", rate)
                     else:
                         self.lans[name].select()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from .host import CPUS, INITRD, KERNEL, TIMEOUT_S, WORK, Lan, Process, wait_until
+from .host import CPUS, INITRD, KERNEL, SIDE_CPUS, TIMEOUT_S, WORK, Lan, Process, wait_until
 from .job import BenchError
 
 MEMORY_MIB = 256
@@ -81,7 +81,7 @@ class Migrator(ABC):
 
     @abstractmethod
     def migrate(self, downtime_ms: int) -> Migration:
-        """Returns when the guest runs on the destination."""
+        """Returns when the guest runs on the destination, and the source has been cleaned up."""
 
     @abstractmethod
     def review(self, migration: Migration) -> tuple[float | None, str]:
@@ -105,9 +105,12 @@ class Vmm(ABC):
     def control(self, side: int) -> Path:
         return Path(f"/run/{self.taps[side]}.sock")
 
-    def start(self, side: int, *, disks: bool = False, incoming: bool = False) -> Process:
+    def start(
+        self, side: int, *, disks: bool = False, incoming: bool = False, pinned: bool = False
+    ) -> Process:
         self.control(side).unlink(missing_ok=True)
-        return Process(self.program, *self.arguments(side, disks, incoming))
+        cpus = SIDE_CPUS[side] if pinned else None
+        return Process(self.program, *self.arguments(side, disks, incoming), cpus=cpus)
 
     @abstractmethod
     def arguments(self, side: int, disks: bool, incoming: bool) -> list[str]:
@@ -131,22 +134,24 @@ class ProcessMigrator(Migrator):
         self.vmm = vmm
         self.side = 0
         self.processes: list[Process] = []
+        self.source_output = ""
 
     def boot(self) -> None:
-        self.processes = [self.vmm.start(self.side)]
+        self.processes = [self.vmm.start(self.side, pinned=True)]
         self.processes[0].wait_for("LISTENING")
 
     def prepare(self) -> None:
-        self.processes.append(self.vmm.start(1 - self.side, incoming=True))
+        self.processes.append(self.vmm.start(1 - self.side, incoming=True, pinned=True))
         self.vmm.listen(1 - self.side)
 
     def migrate(self, downtime_ms: int) -> Migration:
         migration = self.vmm.migrate(self.side, downtime_ms)
+        self.source_output = self.processes.pop(0).kill()
         self.side = 1 - self.side
         return migration
 
     def review(self, migration: Migration) -> tuple[float | None, str]:
-        return self.vmm.max_throttle(migration, self.processes.pop(0).kill()), migration.details
+        return self.vmm.max_throttle(migration, self.source_output), migration.details
 
     def stop(self) -> str:
         return "".join(process.kill() for process in self.processes)
@@ -166,8 +171,9 @@ class Limiquantix(Vmm):
 
     def migrate(self, source: int, downtime_ms: int) -> Migration:
         sockets = self.control(source), self.control(1 - source)
-        driver = Process(self.program, "migrate", *sockets, MIGRATION_ADDRESS, str(downtime_ms))
-        output = driver.finish()
+        arguments = (*sockets, MIGRATION_ADDRESS, str(downtime_ms))
+        # It opens a stream for each of its CPUs, and the destination expects as many.
+        output = Process(self.program, "migrate", *arguments, cpus=SIDE_CPUS[source]).finish()
         status = json.loads(output.splitlines()[0])
         return Migration(find(status, "downtime_us") / 1000, find(status, "total_ms"), output)
 
@@ -232,7 +238,8 @@ class Qemu(Vmm):
 
     def configure(self, qmp: Qmp, endpoint: str) -> None:
         qmp.enable("multifd", "auto-converge", "events")
-        qmp.call("migrate-set-parameters", {"multifd-channels": CPUS, "max-bandwidth": 1 << 40})
+        streams = len(SIDE_CPUS[0])
+        qmp.call("migrate-set-parameters", {"multifd-channels": streams, "max-bandwidth": 1 << 40})
 
     def listen(self, side: int) -> None:
         qmp = Qmp(self.control(side))
