@@ -33,7 +33,7 @@ const SEED_POLL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(base: &Base) -> Result<()> {
     crate::boot::encryption::end_unsealing(&base.roots);
-    let installer = Installer::new(Environment::of_machine());
+    let installer = Installer::new(Environment::of_machine().context("reading the signing keys")?);
     let (management, address) =
         Management::start(NetworkSettings::default(), None, "/run/resolv.conf".into())
             .context("starting the management address")?;

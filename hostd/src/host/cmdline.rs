@@ -19,6 +19,8 @@ pub struct Cmdline {
     pub uki: Option<String>,
     /// `lqx.uki_sha256=HEX`: what the UKI must hash to.
     pub uki_sha256: Option<String>,
+    /// `lqx.allow_bios=1`: install without UEFI, for a disk that will boot in another way.
+    pub allow_bios: bool,
     /// `lqx.heartbeat_ms=`: between Raft heartbeats.
     pub heartbeat: Option<Duration>,
     /// `lqx.election_ms=`: shortest election timeout.
@@ -46,6 +48,10 @@ impl Cmdline {
                 "lqx.seed_sha256" => keep(&mut found.seed_sha256, value),
                 "lqx.uki" => keep(&mut found.uki, value),
                 "lqx.uki_sha256" => keep(&mut found.uki_sha256, value),
+                "lqx.allow_bios" => {
+                    found.allow_bios = value == "1";
+                    found.allow_bios
+                }
                 "lqx.heartbeat_ms" => millis(&mut found.heartbeat, value),
                 "lqx.election_ms" => millis(&mut found.election, value),
                 "lqx.trial_ms" => trial_deadline(word).is_some(),

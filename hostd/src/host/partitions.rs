@@ -134,9 +134,9 @@ pub fn block_size(sector: u64) -> Option<LogicalBlockSize> {
 }
 
 /// The GPT library wants to be able to write; this cannot.
-struct ReadOnly<'a> {
-    disk: &'a dyn ReadAt,
-    at: u64,
+pub(crate) struct ReadOnly<'a> {
+    pub(crate) disk: &'a dyn ReadAt,
+    pub(crate) at: u64,
 }
 
 impl fmt::Debug for ReadOnly<'_> {

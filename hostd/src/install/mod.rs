@@ -13,6 +13,7 @@
 //! This module knows no HTTP and no cluster; the API's `InstallerApi` and the console stand on [`Installer`].
 
 mod boot_entry;
+mod bootable;
 pub mod consent;
 pub mod disk;
 pub mod esp;
@@ -84,6 +85,8 @@ pub struct Environment {
     pub cmdline: Cmdline,
     /// The boot loader's file.
     pub loader: PathBuf,
+    /// The keys that sign the boot loader and the UKI.
+    pub keys: Vec<boot_trust::pkcs7::Certificate>,
     /// For a downloaded UKI and the state partition's first content.
     pub scratch: PathBuf,
     /// Restarts when done.
@@ -92,16 +95,17 @@ pub struct Environment {
 
 impl Environment {
     /// This machine.
-    pub fn of_machine() -> Self {
+    pub fn of_machine() -> std::io::Result<Self> {
         let roots = Roots::default();
-        Self {
+        Ok(Self {
+            keys: crate::boot::trusted_keys()?,
             cmdline: Cmdline::of_kernel(&roots),
             roots,
             version: crate::host::version(),
             loader: PathBuf::from(LOADER),
             scratch: PathBuf::from("/run/lqx/install"),
             power: Power::of_machine(),
-        }
+        })
     }
 }
 
@@ -311,6 +315,7 @@ impl Inner {
         let inner = self.clone();
         let early = request.clone();
         blocking(move || inner.target(&early, origin, &[]).map(drop)).await?;
+        bootable::check_firmware(&self.environment)?;
         let downloaded = self.download().await?;
         blocking(move || self.ready(&request, origin, downloaded)).await
     }
@@ -349,6 +354,7 @@ impl Inner {
         downloaded: Option<PathBuf>,
     ) -> Result<Ready, ApiError> {
         let source = self.source(downloaded)?;
+        bootable::check_program(&self.environment, "system image", &source.bytes())?;
         let media: Vec<String> = source.disk.iter().cloned().collect();
         let block = self.target(request, origin, &media)?;
         let internal = |what: &str, error: &dyn std::error::Error| {
@@ -360,6 +366,7 @@ impl Inner {
         };
         let loader = std::fs::read(&self.environment.loader)
             .map_err(|e| internal("could not read the boot loader from the image", &e))?;
+        bootable::check_program(&self.environment, "boot loader", &loader)?;
         let id = Uuid::new_v4();
         let config = HostConfig {
             install: id,

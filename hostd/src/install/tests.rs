@@ -2,6 +2,7 @@
 //!
 //! Programs that a machine lacks are named and the test is skipped.
 
+mod checks;
 mod contribution;
 mod foreign;
 mod mirrors;
@@ -459,6 +460,7 @@ impl FakeMachine {
         for part in [
             "sys/class/block",
             "sys/class/net",
+            "sys/firmware/efi",
             "dev",
             "proc/sys/kernel/random",
         ] {
@@ -513,6 +515,7 @@ impl FakeMachine {
             version: "0.1.0".into(),
             cmdline: Cmdline::default(),
             loader,
+            keys: Vec::new(),
             scratch: self.folder.path().join("scratch"),
             power: Power::Pretend,
         }

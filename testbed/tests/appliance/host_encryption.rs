@@ -70,7 +70,10 @@ fn install(lab: &Lab, disk: &Path) -> Result<()> {
     let boot = Boot::Direct {
         kernel: dist("vmlinuz")?,
         initrd: dist("initrd.lz4")?,
-        arguments: format!("{} {KERNEL_ARGUMENTS}", image::uki::COMMAND_LINE),
+        arguments: format!(
+            "{} {KERNEL_ARGUMENTS} lqx.allow_bios=1",
+            image::uki::COMMAND_LINE
+        ),
     };
     let mut config = MachineConfig::new("installer", boot).disk(disk);
     config.medium = Some(dist("limiquantix.iso")?);

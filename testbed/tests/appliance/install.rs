@@ -197,7 +197,7 @@ fn a_seed_from_a_url_installs_over_the_network() -> Result<()> {
             ("/limiquantix.efi", Page::File(dist("limiquantix.efi")?)),
         ])?;
         let arguments = format!(
-            "lqx.seed={} lqx.uki={}",
+            "lqx.allow_bios=1 lqx.seed={} lqx.uki={}",
             web.url("/seed.toml"),
             web.url("/limiquantix.efi")
         );
@@ -234,7 +234,8 @@ fn what_a_network_publishes_is_installed_without_a_word() -> Result<()> {
             ("/limiquantix.efi", Page::File(dist("limiquantix.efi")?)),
         ])?;
         let published = Some(web.url("/limiquantix.efi"));
-        let mut installer = from_network_with(lab, "installer", &disk, "", published)?;
+        let mut installer =
+            from_network_with(lab, "installer", &disk, "lqx.allow_bios=1", published)?;
         installer.wait_off(BOOT)?;
         let machine = MachineConfig::new("installed", Boot::Firmware).disk(&disk);
         Appliance::enrol(machine.start(lab.folder())?, BOOT).await?;
