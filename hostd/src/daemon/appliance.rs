@@ -30,6 +30,7 @@ use crate::host::receiving::Updates;
 use crate::host::system::Machine;
 use crate::host::{filesystems, inventory, time};
 use crate::http::tls::TlsIdentity;
+use crate::install::grow;
 use crate::joining::Own;
 use crate::network::address::{self, Management};
 use crate::network::bridge::BridgeLinks;
@@ -50,6 +51,10 @@ const HEARTBEAT: Duration = Duration::from_millis(250);
 const ELECTION: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
+    let is_boot = !filesystems::is_mounted(&base.roots, Path::new(DATA));
+    if is_boot && let Err(error) = grow::partition(&base.roots, install) {
+        warn!(%error, "could not extend the data partition");
+    }
     let unlocked =
         tokio::task::block_in_place(|| unlock::state(&base.roots, install, &base.shutdown))
             .context("unlocking the state partition")?;
@@ -58,6 +63,9 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
     let data = unlock::data(&install.data).context("unlocking the data partition")?;
     filesystems::mount_partition(&base.roots, &data, Path::new(DATA))
         .context("mounting the data partition")?;
+    if is_boot && let Err(error) = grow::file_system(&data, Path::new(DATA)) {
+        warn!(%error, "could not extend the data file system");
+    }
     let settings = HostConfig::read(Path::new(STATE))?;
     let host = settings.host;
     info!(install = %install.id, %host, name = %settings.name, "booted from the installed disk");

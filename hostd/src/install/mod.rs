@@ -19,6 +19,7 @@ pub mod disk;
 pub mod esp;
 mod existing;
 pub mod fetch;
+pub(crate) mod grow;
 pub mod iso;
 pub mod medium;
 pub mod perform;

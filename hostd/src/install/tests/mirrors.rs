@@ -137,3 +137,43 @@ fn two_paths_to_one_system_disk_are_not_two_copies() {
     machine.set_attribute("sdb", "device/wwid", "naa.6001");
     assert_eq!(system_disk().unwrap(), "sda");
 }
+
+#[test]
+fn the_data_partition_grows_only_into_unused_space() {
+    const LEN: u64 = (3 << 40) + 512;
+    let enlarged = |machine: &FakeMachine, plan: &Plan| {
+        let path = machine.partitioned("sda", "S-1", plan);
+        fs::File::options()
+            .write(true)
+            .open(&path)
+            .unwrap()
+            .set_len(LEN)
+            .unwrap();
+        RealDisk::open(&path, plan.table.sector).unwrap()
+    };
+    let mut plan = plan(DISK_LEN_MIN, 512, "0.1.0");
+    let mut grown = plan.table.clone();
+    grown.partitions[2].len += (3 << 40) - DISK_LEN_MIN;
+
+    let machine = FakeMachine::new();
+    let disk = enlarged(&machine, &plan);
+    let cut = CutDisk::open(disk.path(), 0, 1);
+    grow::extend_table(&cut).unwrap_err();
+    cut.tear();
+    assert_eq!(Table::read(&disk, 512).unwrap(), plan.table);
+    assert!(grow::extend_table(&disk).unwrap());
+    assert_eq!(Table::read(&disk, 512).unwrap(), grown);
+    assert!(!grow::extend_table(&disk).unwrap());
+
+    let machine = FakeMachine::new();
+    let member = enlarged(&machine, &plan);
+    member.write_at(LEN - 1024, IMSM).unwrap();
+    assert!(!grow::extend_table(&member).unwrap());
+
+    plan.table.partitions[2].len = MIB;
+    let mut foreign = plan.table.partitions[2].clone();
+    (foreign.number, foreign.kind, foreign.id) = (4, Uuid::from_u128(4), Uuid::from_u128(4));
+    foreign.start += MIB;
+    plan.table.partitions.push(foreign);
+    assert!(!grow::extend_table(&enlarged(&FakeMachine::new(), &plan)).unwrap());
+}
