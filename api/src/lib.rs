@@ -43,6 +43,7 @@ pub mod health;
 pub mod history;
 pub mod host_network;
 pub mod host_options;
+pub mod host_performance;
 pub mod hosts;
 pub mod identity;
 pub mod image_transfers;

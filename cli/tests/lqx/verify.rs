@@ -76,11 +76,20 @@ fn every_host_pool_and_network_is_checked_or_skipped_with_a_reason() {
     lab.ok("network create dev --subnet 10.78.0.0/24");
     lab.ok("host maintenance on dev-3");
 
+    lab.ok("host performance dev-2 --core-scheduling false");
+    let policy = |host: &str| lab.json(&format!("host performance {host}"))["policy"].clone();
+    assert_eq!(
+        policy("dev-2"),
+        json!({"power": "performance", "core_scheduling": false})
+    );
+    assert_eq!(policy("dev-1")["core_scheduling"], true);
+
     let report = lab.json(VERIFY);
     let rows = rows(&report);
     for expected in [
         "skipped clock dev-1",
         "passed host_network dev-2",
+        "passed overhead dev-2",
         "skipped boot dev-3",
         "passed boot dev-1 local storage",
         "passed flush dev-2 pool nas",

@@ -78,6 +78,8 @@ fn update(Roots { sys, proc, .. }: &Roots, launcher: &FakeLauncher) -> io::Resul
         stale.retain(|path| *path != cgroup);
     }
     stale.iter().try_for_each(fs::remove_dir_all)?;
+    let all_us = wave(1.9e6, 0);
+    write(cgroups.join("cpu.stat"), format!("usage_usec {all_us}"))?;
 
     let (total, free) = (MEMORY.0 << 10, MEMORY.0.saturating_sub(used_mib) << 10);
     write(

@@ -30,6 +30,7 @@ use crate::cluster::{Cluster, ClusterConfig, Founding};
 use crate::cluster_update::{UpdateAgent, UpdateStore};
 use crate::config::HostConfig;
 use crate::host::options::Options;
+use crate::host::performance::Performance;
 use crate::host::{Roots, SystemApi};
 use crate::http::tls::TlsIdentity;
 use crate::http::{self, Context, ServerConfig, Services, VmProcesses};
@@ -171,6 +172,7 @@ impl Daemon {
         network_driver: impl FnOnce(N, Cluster) -> Result<D>,
     ) -> Result<Self> {
         let (state, data) = (&config.state, &config.data);
+        let performance = Performance::open(state, config.roots.clone())?;
         let new_cluster = joining::carry_out(state).context("joining the cluster")?;
         let mut settings = HostConfig::read(state)?;
         let host = settings.host;
@@ -337,6 +339,7 @@ impl Daemon {
         });
         let services = Services {
             options: Some(options),
+            performance: Some(Arc::new(performance)),
             balancer: Some(balancer.clone()),
             monitor: Some(monitor.clone()),
             backup_exports: Some(Arc::default()),

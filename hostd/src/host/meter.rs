@@ -4,6 +4,7 @@ use std::path::Path;
 use std::str::FromStr;
 use std::{fs, io};
 
+use api::host_performance::PlatformOverhead;
 use api::units::Mib;
 use hostd_state::balancing::{Counters, VmCounters};
 
@@ -45,6 +46,21 @@ pub fn read(roots: &Roots) -> io::Result<Counters> {
         memory_stall_us: parse(&proc.join("pressure/memory"), stall_us)?,
         memory: Mib(used_kib >> 10),
         vms: vms.collect(),
+    })
+}
+
+/// What the host uses outside the cgroups of its VMs. Blocks.
+pub(super) fn overhead(roots: &Roots) -> io::Result<PlatformOverhead> {
+    let host = read(roots)?;
+    // The parent cgroup also counts the VMs that have exited.
+    let stat = roots.sys.join(VM_CGROUPS).join("cpu.stat");
+    let vms_us = parse(&stat, |text| field(text, "usage_usec"))?;
+    let huge_kib = parse(&roots.proc.join("meminfo"), |it| field(it, "Hugetlb:")).unwrap_or(0);
+    let vms_mib: u64 = host.vms.values().map(|vm| vm.memory.0).sum();
+    Ok(PlatformOverhead {
+        uptime_us: host.uptime_us,
+        cpu_us: host.cpu_us.saturating_sub(vms_us),
+        memory: Mib(host.memory.0.saturating_sub(vms_mib + (huge_kib >> 10))),
     })
 }
 

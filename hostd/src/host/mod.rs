@@ -26,6 +26,7 @@ pub(crate) mod network_change;
 pub mod ntp;
 pub mod options;
 pub mod partitions;
+pub mod performance;
 pub mod power;
 pub mod probe;
 pub(crate) mod programs;

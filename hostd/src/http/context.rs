@@ -62,6 +62,8 @@ pub struct Context {
 pub struct Services {
     /// The host's options and clock status.
     pub options: Option<Options>,
+    /// The host's CPU policy.
+    pub performance: Option<Arc<crate::host::performance::Performance>>,
     /// The load balancer.
     pub balancer: Option<Arc<Balancer>>,
     /// The performance monitor.

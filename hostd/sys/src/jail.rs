@@ -35,6 +35,8 @@ use tokio::io::unix::AsyncFd;
 pub const UID_FIRST: u32 = 70_000;
 /// The first descriptor number after the standard three: where a child's own descriptors begin.
 pub const FIRST_FD: RawFd = 3;
+/// While this file exists, new sandboxes do not use core scheduling. Only root can create it.
+pub const SHARED_CORES: &str = "/run/lqx/shared-cores";
 /// Memory a child may lock, bytes: io_uring's registered buffers.
 const MEMLOCK_MAX: u64 = 64 << 20;
 /// The highest capability number tried when the bounding set is emptied; the kernel has 41 today.
@@ -408,7 +410,9 @@ pub enum Landlocked {
 /// The first step that failed; the process is then somewhere in between and has to end.
 pub fn enter(jail: &JailConfig) -> Result<Landlocked, EnterError> {
     rustix::process::setsid().map_err(step("start a session"))?;
-    own_cores()?;
+    if !Path::new(SHARED_CORES).exists() {
+        own_cores()?;
+    }
     limit(Resource::Nofile, jail.files_max)?;
     limit(Resource::Core, 0)?;
     match jail.pinned {

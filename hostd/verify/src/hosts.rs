@@ -42,6 +42,30 @@ pub(super) async fn check(run: &mut Run<'_>, hosts: &[Host]) {
         run.report
             .add("host_network", &Subject::host(host), outcome);
     }
+    for host in hosts.iter().filter(|it| is_up(it).is_ok()) {
+        let outcome = overhead(run, host).await;
+        let subject = Subject::host(&host.name);
+        run.report.add("overhead", &subject, outcome);
+    }
+}
+
+/// Measures the platform's share of a host. No share is too high to pass.
+async fn overhead(run: &Run<'_>, host: &Host) -> Outcome {
+    let used = match run.client.host_performance_get(host.id).await {
+        Err(ClientError::Refused {
+            status: 404 | 405, ..
+        }) => None,
+        status => status?.overhead,
+    };
+    let used = used.ok_or_else(|| Problem::Skipped("the host does not report it".to_owned()))?;
+    let capacity_us = used.uptime_us.max(1) as f64 * f64::from(host.inventory.cpus.max(1));
+    let cpu = 100.0 * used.cpu_us as f64 / capacity_us;
+    let memory = 100.0 * used.memory.0 as f64 / host.inventory.memory.0.max(1) as f64;
+    let detail = format!("{cpu:.2} % of the CPUs since boot, {memory:.2} % of the memory");
+    Ok(Passed::new(detail)
+        .with("cpu_ppm", (cpu * 1e4) as u64)
+        .with("memory_ppm", (memory * 1e4) as u64)
+        .with("memory_mib", used.memory.0))
 }
 
 /// Has each host publish its test guest, and reports the hosts that cannot run one.

@@ -7,6 +7,7 @@ use crate::cluster_update::{ClusterUpdate, ClusterUpdatePlan, ClusterUpdateStart
 use crate::endpoints::Query;
 use crate::failover::{HostLoss, Reserve, ReserveSet};
 use crate::host_options::{HostClock, HostOptions};
+use crate::host_performance::{CpuPolicy, HostPerformance};
 use crate::hosts::{Host, HostRename, HostUpdate, MaintenanceSet};
 use crate::joining::{
     AuthorityRenewed, HostRemoved, JoinAnswer, JoinRequest, JoinToken, JoinTokenCreate,
@@ -47,6 +48,10 @@ endpoints! {
     host_options_get(host): hosts Get "/hosts/{host}/options", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostOptions>;
     /// Replaces a host's options. No reboot is needed.
     host_options_set(host): hosts Put "/hosts/{host}/options", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostOptions> => 200 Json<HostOptions>;
+    /// Returns a host's CPU policy, and the resources that the platform itself uses.
+    host_performance_get(host): hosts Get "/hosts/{host}/performance", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostPerformance>;
+    /// Replaces a host's power policy and its use of core scheduling. No reboot is needed.
+    host_performance_set(host): hosts Put "/hosts/{host}/performance", [ClusterAdmin on Cluster], NamedHost, Run, Json<CpuPolicy> => 200 Json<HostPerformance>;
     /// Returns a host's time synchronization status.
     host_clock_get(host): hosts Get "/hosts/{host}/clock", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostClock>;
     /// Sets a host's zone, used for VM placement and for choosing Raft voters.

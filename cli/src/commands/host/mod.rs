@@ -55,6 +55,8 @@ pub(super) enum Command {
     MemoryTier(memory_tier::Command),
     /// Show or change a host's options, such as its NTP servers
     Options(options::Options),
+    /// Show or change a host's power policy and core scheduling
+    Performance(options::Performance),
     /// Show or change a host's static routes and HTTP proxy
     Routing(options::Routing),
     /// Allow thin volumes on a host's local storage, up to a percentage of its capacity
@@ -161,6 +163,7 @@ pub(super) async fn run(
         Command::MemoryTier(command) => memory_tier::run(&client()?, command, output).await,
         Command::Overcommit(limit) => limit.of_host(&client()?, output).await,
         Command::Options(change) => options::run(&client()?, change, output).await,
+        Command::Performance(change) => options::performance(&client()?, change, output).await,
         Command::Routing(change) => options::routing(&client()?, change, output).await,
         Command::Clock { host } => options::clock(&client()?, &host, output).await,
         Command::Exports { host, cancel } => {

@@ -1,12 +1,13 @@
-//! `lqx host options`, `lqx host routing` and `lqx host clock`.
+//! `lqx host options`, `lqx host performance`, `lqx host routing` and `lqx host clock`.
 
 use api::client::Client;
+use api::host_performance::PowerPolicy;
 use api::names::Ref;
 use clap::Args;
 
-use crate::args::{Clearable, CommaList};
+use crate::args::{Clearable, CommaList, choices};
 use crate::failure::Failure;
-use crate::output::{Details, Output, time, yes_no};
+use crate::output::{Details, Output, time, word, yes_no};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -33,6 +34,44 @@ pub(crate) struct Routing {
     /// Domains and IP addresses to reach without the proxy
     #[arg(long, value_name = "SERVER,...")]
     no_proxy: Option<CommaList<String>>,
+}
+
+choices! {
+    Power => PowerPolicy { Performance, Balanced, }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Performance {
+    /// Host name or ID
+    host: Ref,
+    /// Whether the CPUs always run at their highest frequency, or follow the load
+    #[arg(long, value_name = "POLICY")]
+    power: Option<Power>,
+    /// Whether VMs that start from now on never share the threads of one core
+    #[arg(long, value_name = "BOOL")]
+    core_scheduling: Option<bool>,
+}
+
+pub(super) async fn performance(
+    client: &Client,
+    change: Performance,
+    output: Output,
+) -> Result<(), Failure> {
+    let mut status = client.host_performance_get(&change.host).await?;
+    let mut policy = status.policy;
+    if change.power.is_some() || change.core_scheduling.is_some() {
+        policy.power = change.power.map_or(policy.power, Into::into);
+        policy.core_scheduling = change.core_scheduling.unwrap_or(policy.core_scheduling);
+        status = client.host_performance_set(&change.host, &policy).await?;
+    }
+    let mut details = Details::default();
+    details.add("Power policy", word(&policy.power));
+    match status.governors.is_empty() {
+        true => details.add("Governor", "none; the firmware controls the frequency"),
+        false => details.joined("Governor", &status.governors),
+    };
+    details.add("Core scheduling", yes_no(policy.core_scheduling));
+    output.object(&status, details)
 }
 
 pub(super) async fn run(client: &Client, change: Options, output: Output) -> Result<(), Failure> {

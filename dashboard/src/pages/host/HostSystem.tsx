@@ -20,6 +20,7 @@ import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { Status } from "~/ui/Status";
 import { HostHealthCard } from "./HostHealthCard";
 import { HostOptionsCard } from "./HostOptionsCard";
+import { HostPerformanceCard } from "./HostPerformanceCard";
 
 export function HostSystem({ host }: { host: Host }) {
   return (
@@ -98,6 +99,7 @@ export function HostSystem({ host }: { host: Host }) {
             </Card>
           </div>
           <HostOptionsCard host={host} />
+          <HostPerformanceCard host={host} />
           <HostHealthCard host={host} />
         </>
       )}

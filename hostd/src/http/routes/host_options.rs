@@ -2,7 +2,9 @@
 
 use api::host_network::HostRouting;
 use api::host_options::HostOptions;
+use api::host_performance::CpuPolicy;
 use api::{ApiError, ErrorCode};
+use hostd_sys::tasks::spawn_blocking;
 
 use super::hosts::here;
 use crate::host::options::{self, Options};
@@ -11,13 +13,16 @@ use crate::http::error::internal;
 
 fn store(call: &Call) -> Result<&Options, ApiError> {
     here(call)?;
-    call.context.services.options.as_ref().ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotInstalled,
-            "this host stores no options",
-            "install it first",
-        )
-    })
+    let options = call.context.services.options.as_ref();
+    options.ok_or_else(not_installed)
+}
+
+fn not_installed() -> ApiError {
+    ApiError::new(
+        ErrorCode::NotInstalled,
+        "this host stores no options",
+        "install it first",
+    )
 }
 
 pub(super) async fn host_options_get(call: Call) -> Result<Reply, ApiError> {
@@ -52,4 +57,29 @@ pub(super) async fn host_routing_set(call: Call) -> Result<Reply, ApiError> {
     let management = call.context.system.management();
     store.routing.set(&wanted, management, has_quorum).await?;
     Reply::json(&wanted, None)
+}
+
+pub(super) async fn host_performance_get(call: Call) -> Result<Reply, ApiError> {
+    here(&call)?;
+    performance(call, None).await
+}
+
+pub(super) async fn host_performance_set(call: Call) -> Result<Reply, ApiError> {
+    let wanted: CpuPolicy = call.body()?;
+    call.note(&here(&call)?, "ok").await?;
+    performance(call, Some(wanted)).await
+}
+
+async fn performance(call: Call, wanted: Option<CpuPolicy>) -> Result<Reply, ApiError> {
+    let host = call.context.services.performance.clone();
+    let host = host.ok_or_else(not_installed)?;
+    let work = move || {
+        let applied = wanted.map_or(Ok(()), |policy| host.set(policy));
+        applied.map(|()| host.status())
+    };
+    let status = spawn_blocking(work)
+        .await
+        .map_err(|error| internal("could not access the CPU policy", &error))?
+        .map_err(|error| internal("could not apply the CPU policy", &error))?;
+    Reply::json(&status, None)
 }

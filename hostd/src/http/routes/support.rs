@@ -72,6 +72,7 @@ const HOST_FILES: &[(&str, &Info)] = &[
     ("boot.json", &table::host_boot_get.info),
     ("clock.json", &table::host_clock_get.info),
     ("options.json", &table::host_options_get.info),
+    ("performance.json", &table::host_performance_get.info),
     ("network.json", &table::host_network_get.info),
     ("disks.json", &table::host_disk_list.info),
     ("metrics.txt", &table::metrics_get.info),

@@ -85,6 +85,10 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             json!({"routes": ["10.5.0.0/16=192.0.2.1"]}),
         ),
         ("host_options_set", json!({"ntp_servers": ["192.0.2.1"]})),
+        (
+            "host_performance_set",
+            json!({"power": "balanced", "core_scheduling": false}),
+        ),
         ("placement_set", json!({"placement": "pack"})),
         ("balancing_set", json!({"mode": "recommend"})),
         ("cluster_name_set", json!({"name": "main"})),
