@@ -1,7 +1,7 @@
 //! The installer medium: UEFI boots it from a CD, and, written to a stick byte for byte, from there.
 //!
-//! One copy of the UKI: in `efi.img`, which is a file of the ISO 9660 tree, the El Torito boot image and a GPT partition at once. The installer finds
-//! its own UKI by opening that file, on a CD and on a stick alike.
+//! `efi.img` holds the UKI, and is a file of the ISO 9660 tree, the El Torito boot image and a GPT
+//! partition at once. The tree has a second copy, so that its files also boot from a FAT32 stick.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -40,6 +40,7 @@ pub fn build(paths: &Paths, uki: &Path) -> Result<PathBuf> {
     let text = fs::read_to_string(folder.join("layout.toml")).context("reading iso/layout.toml")?;
     let layout: Layout = toml::from_str(&text).context("in iso/layout.toml")?;
     let mut inputs = Inputs::default().file("uki", uki)?.value("layout", &text);
+    inputs = inputs.value("recipe", include_str!("iso.rs"));
     for file in &layout.files {
         inputs = inputs.file(file, &folder.join(file))?;
     }
@@ -78,6 +79,8 @@ pub fn build(paths: &Paths, uki: &Path) -> Result<PathBuf> {
         fs::write(tree.join(name), fs::read(path)?)?;
     }
     fat.copy(uki, &layout.uki)?;
+    fs::create_dir_all(tree.join("EFI/BOOT"))?;
+    fs::copy(uki, tree.join(&layout.uki))?;
     for file in &layout.files {
         fs::copy(folder.join(file), tree.join(file))
             .with_context(|| format!("copying iso/{file}"))?;
@@ -85,12 +88,11 @@ pub fn build(paths: &Paths, uki: &Path) -> Result<PathBuf> {
     // xorriso takes all times and ids from SOURCE_DATE_EPOCH, except the files' own.
     let epoch = std::time::UNIX_EPOCH + std::time::Duration::from_secs(crate::tool::EPOCH);
     for entry in fs::read_dir(&tree)? {
-        File::options()
-            .write(true)
-            .open(entry?.path())?
-            .set_modified(epoch)?;
+        File::open(entry?.path())?.set_modified(epoch)?;
     }
-    File::open(&tree)?.set_modified(epoch)?;
+    for path in Path::new(&layout.uki).ancestors() {
+        File::open(tree.join(path))?.set_modified(epoch)?;
+    }
     let made = work.path().join("iso");
     run(tool("xorriso")
         .args([
