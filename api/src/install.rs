@@ -20,7 +20,7 @@ pub struct InstallRequest {
     /// Confirmation to erase the disk. Must name the same disk unless that disk is blank.
     #[serde(default)]
     pub erase: Option<String>,
-    /// Host name. Default: `lqx-` followed by the end of a MAC address.
+    /// Host name. Default: the name from DHCP, or else `lqx-` and the end of a MAC address.
     #[serde(default)]
     pub hostname: Option<Name>,
     /// Management network settings. Default: DHCP.
@@ -98,4 +98,7 @@ pub struct InstallStatus {
     pub disks: Vec<DiskInfo>,
     /// Installer state.
     pub phase: InstallPhase,
+    /// Whether a seed that appears now would start an unattended install.
+    #[serde(default)]
+    pub awaits_seed: bool,
 }

@@ -42,6 +42,7 @@ const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("system_join_get", NO_USERS_YET),
     ("system_join_cancel", NO_USERS_YET),
     ("install_get", NO_USERS_YET),
+    ("install_seed_cancel", NO_USERS_YET),
     ("install_start", NO_USERS_YET),
 ];
 

@@ -10,6 +10,8 @@ use api::system::{NetworkSettings, PowerAction};
 pub enum Action {
     /// Install onto a disk.
     Install(InstallRequest),
+    /// Stop waiting for a seed.
+    SeedCancel,
     /// Restart or switch off.
     Power(PowerAction),
     /// Reboot this host into its previous version.

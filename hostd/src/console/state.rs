@@ -210,7 +210,13 @@ impl State {
                 ) => Some(Action::Power(PowerAction::Reboot)),
                 _ => None,
             },
-            Screen::InstallDisks => self.on_key_disks(key),
+            Screen::InstallDisks => {
+                self.on_key_disks(key);
+                self.install
+                    .as_ref()?
+                    .awaits_seed
+                    .then_some(Action::SeedCancel)
+            }
             Screen::InstallConfirm { .. } => self.on_key_confirm(key),
             Screen::Network => self.on_key_network(key),
             Screen::Test if key == Key::Enter => {
@@ -272,7 +278,7 @@ impl State {
         self.selected = wanted.min(rows.saturating_sub(1));
     }
 
-    fn on_key_disks(&mut self, key: Key) -> Option<Action> {
+    fn on_key_disks(&mut self, key: Key) {
         let disks = self
             .install
             .as_ref()
@@ -281,7 +287,7 @@ impl State {
             if disk.content.starts_with(crate::host::firmware_raid::MEMBER) {
                 let why = "Firmware RAID is not supported: the install would not be mirrored.";
                 self.message = Some(why.to_owned());
-                return None;
+                return;
             }
             self.screen = Screen::InstallConfirm {
                 disk: disk.name.clone(),
@@ -289,11 +295,10 @@ impl State {
                 typed: String::new(),
             };
             self.message = None;
-            return None;
+            return;
         }
         let rows = disks.len();
         self.move_selection(key, rows);
-        None
     }
 
     fn on_key_confirm(&mut self, key: Key) -> Option<Action> {
@@ -431,6 +436,7 @@ mod tests {
             version: "0.1.0".into(),
             disks: vec![disk],
             phase: InstallPhase::Waiting,
+            awaits_seed: false,
         }));
         state
     }

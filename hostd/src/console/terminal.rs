@@ -310,6 +310,10 @@ async fn perform(client: &Client, action: Action, events: &mpsc::SyncSender<Even
             })
             .await
             .map(|_| "Join request sent."),
+        Action::SeedCancel => client
+            .install_seed_cancel()
+            .await
+            .map(|_| "No longer waiting for a seed."),
         Action::JoinCancel => client
             .system_join_cancel()
             .await

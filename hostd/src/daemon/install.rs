@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use api::ids::{ImageId, VmId};
@@ -11,7 +10,6 @@ use api::{ApiError, ErrorCode};
 use futures_util::future::BoxFuture;
 use hostd_sys::tasks::spawn;
 use tokio::net::UnixStream;
-use tracing::{info, warn};
 
 use super::{Base, consoles, end_when_init_asks, join, local_socket};
 use crate::auth::{Auth, AuthConfig};
@@ -19,24 +17,20 @@ use crate::host::power::Power;
 use crate::host::system::Machine;
 use crate::http::hands::{NotReceived, Promise};
 use crate::http::{self, Context, ImageStore, ServerConfig, SystemApi, Upload, VmProcesses};
-use crate::install::seed::{self, Seed, SeedPlace};
-use crate::install::{Environment, Installer};
+use crate::install::{Environment, Installer, search};
 use crate::metrics::Metrics;
 use crate::network::address::Management;
 
-/// How long a volume with a seed may take to appear.
-const SEED_WAIT: Duration = Duration::from_secs(5);
-/// How long the medium may take that the machine was started from.
-const MEDIUM_WAIT: Duration = Duration::from_secs(15);
-/// How often these are looked for.
-const SEED_POLL: Duration = Duration::from_millis(500);
-
 pub(super) async fn run(base: &Base) -> Result<()> {
     crate::boot::encryption::end_unsealing(&base.roots);
-    let installer = Installer::new(Environment::of_machine().context("reading the signing keys")?);
-    let (management, address) =
-        Management::start(NetworkSettings::default(), None, "/run/resolv.conf".into())
-            .context("starting the management address")?;
+    let settings = NetworkSettings {
+        nic: search::await_boot_nic(&base.roots).await,
+        ..NetworkSettings::default()
+    };
+    let (management, address) = Management::start(settings, None, "/run/resolv.conf".into())
+        .context("starting the management address")?;
+    let environment = Environment::of_machine(management.clone());
+    let installer = Installer::new(environment.context("reading the signing keys")?);
     let system: Arc<dyn SystemApi> = Arc::new(Machine {
         roots: base.roots.clone(),
         version: base.version.clone(),
@@ -74,85 +68,15 @@ pub(super) async fn run(base: &Base) -> Result<()> {
         shutdown: base.shutdown.clone(),
     };
     let consoles = consoles(base);
-    let seed = spawn(from_seed(
-        base.roots.clone(),
-        base.cmdline.clone(),
-        installer,
-        management,
-    ));
+    let image = spawn(installer.clone().find_image(management));
+    let seed = spawn(installer.follow_seed());
     http::serve(server).await.context("serving the local API")?;
     asked.abort();
+    image.abort();
     seed.abort();
     join(consoles).await;
     address.abort();
     Ok(())
-}
-
-/// Installs as the seed says, when there is one. A bad seed is shown, and a person may install by hand.
-async fn from_seed(
-    roots: crate::host::Roots,
-    cmdline: crate::host::cmdline::Cmdline,
-    installer: Installer,
-    management: Management,
-) {
-    let until = tokio::time::Instant::now() + SEED_WAIT;
-    let place = loop {
-        match SeedPlace::find(&roots, &cmdline) {
-            Ok(Some(place)) => break place,
-            Ok(None) if tokio::time::Instant::now() > until => {
-                return from_published(&installer, &management).await;
-            }
-            Ok(None) => tokio::time::sleep(SEED_POLL).await,
-            Err(error) => return refuse(&installer, &error),
-        }
-    };
-    match place.load().await {
-        Ok(seed) => install(&installer, seed).await,
-        Err(error) => refuse(&installer, &error),
-    }
-}
-
-async fn install(installer: &Installer, seed: Seed) {
-    info!("seed found: starting an unattended install");
-    if let Err(error) = installer.unattended(seed).await {
-        warn!(error = %error.message, hint = %error.hint, "the unattended install failed");
-    }
-}
-
-/// A machine that its firmware has loaded over the network is told nothing. It asks that network for the URL it was loaded from, or could have
-/// been: the UKI is there, and maybe a seed beside it. One that was started from a medium asks nobody.
-async fn from_published(installer: &Installer, management: &Management) {
-    let until = tokio::time::Instant::now() + MEDIUM_WAIT;
-    while tokio::time::Instant::now() < until {
-        if installer.has_source().await {
-            return info!("no seed found: waiting for console input");
-        }
-        tokio::time::sleep(SEED_POLL).await;
-    }
-    let Some(url) = management.published().await else {
-        return info!("no medium or seed found: waiting for console input");
-    };
-    info!(%url, "DHCP provided the URL of the system image");
-    installer.publish(url.clone());
-    let folder = url.rfind('/').map_or("", |end| &url[..=end]);
-    let url = format!("{folder}{}", seed::FILE);
-    match (SeedPlace::Url { url, sha256: None }).load().await {
-        Ok(seed) => install(installer, seed).await,
-        Err(error) if error.is_absent() => {
-            info!("no seed next to the system image: waiting for console input")
-        }
-        Err(error) => refuse(installer, &error),
-    }
-}
-
-fn refuse(installer: &Installer, error: &dyn std::error::Error) {
-    let message = crate::report::chain(error);
-    warn!(error = %message, "could not load the seed");
-    installer.fail(&ApiError::new(
-        ErrorCode::Invalid,
-        message,
-        "fix the seed and reboot, or install manually",
-    ));
 }
 
 /// A machine that is not installed has neither VMs nor images. The routes refuse before these are asked.

@@ -129,6 +129,9 @@ pub trait SystemApi: Send + Sync {
 
 /// The installer; only on a machine that was booted from a medium.
 pub trait InstallerApi: Send + Sync {
+    /// Ignores seeds that appear from now on.
+    fn cancel_seed_search(&self);
+
     /// The disks and where the installer is.
     fn status(&self) -> BoxFuture<'_, Result<InstallStatus, ApiError>>;
 

@@ -25,11 +25,13 @@ pub mod medium;
 pub mod perform;
 pub mod plan;
 mod protection;
+pub(crate) mod search;
 pub mod seed;
 mod seed_text;
 mod selector;
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -63,6 +65,7 @@ pub use crate::host::fat;
 use crate::host::inventory;
 use crate::host::power::Power;
 use crate::host::{Roots, kernel_settings, probe, text};
+use crate::network::address::Management;
 use crate::report::chain;
 
 /// The boot loader, in the image.
@@ -90,18 +93,21 @@ pub struct Environment {
     pub keys: Vec<boot_trust::pkcs7::Certificate>,
     /// For a downloaded UKI and the state partition's first content.
     pub scratch: PathBuf,
+    /// Knows the host name that DHCP assigns.
+    pub management: Option<Management>,
     /// Restarts when done.
     pub power: Power,
 }
 
 impl Environment {
     /// This machine.
-    pub fn of_machine() -> std::io::Result<Self> {
+    pub fn of_machine(management: Management) -> std::io::Result<Self> {
         let roots = Roots::default();
         Ok(Self {
             keys: crate::boot::trusted_keys()?,
             cmdline: Cmdline::of_kernel(&roots),
             roots,
+            management: Some(management),
             version: crate::host::version(),
             loader: PathBuf::from(LOADER),
             scratch: PathBuf::from("/run/lqx/install"),
@@ -122,6 +128,7 @@ struct Inner {
     /// Where the UKI is, if only the network knows.
     published: OnceLock<String>,
     phase: watch::Sender<InstallPhase>,
+    awaits_seed: AtomicBool,
     /// Held from `start`'s check to the end of the install: there is one at a time.
     running: Arc<Mutex<bool>>,
 }
@@ -134,6 +141,7 @@ impl Installer {
                 environment,
                 published: OnceLock::new(),
                 phase: watch::Sender::new(InstallPhase::Waiting),
+                awaits_seed: AtomicBool::new(true),
                 running: Arc::default(),
             }),
         }
@@ -147,6 +155,7 @@ impl Installer {
             version: self.inner.environment.version.clone(),
             disks: disks.await.unwrap_or_default(),
             phase: self.inner.phase.borrow().clone(),
+            awaits_seed: self.inner.awaits_seed.load(Ordering::SeqCst),
         }
     }
 
@@ -165,6 +174,7 @@ impl Installer {
         let claim = Claim::take(&self.inner.running)?;
         let dry_run = request.dry_run;
         if !dry_run {
+            self.cancel_seed_search();
             self.inner
                 .report(InstallStep::Check, 0, "checking medium and disk");
         }
@@ -253,6 +263,10 @@ impl Installer {
 }
 
 impl InstallerApi for Installer {
+    fn cancel_seed_search(&self) {
+        self.inner.awaits_seed.store(false, Ordering::SeqCst);
+    }
+
     fn status(&self) -> BoxFuture<'_, Result<InstallStatus, ApiError>> {
         Box::pin(async { Ok(Installer::status(self).await) })
     }
@@ -450,6 +464,17 @@ impl Inner {
                 "remove that disk, or give `disk` as a serial number",
             ));
         }
+        let mut volumes = probe::possible_media(&self.environment.roots).into_iter();
+        let name = &chosen.block.name;
+        if origin == Origin::Seed
+            && volumes.any(|it| probe::disk_name(&it) == name && seed::is_on(&it))
+        {
+            let (message, hint) = (
+                format!("{name} holds the seed"),
+                "check that the intended disk is listed",
+            );
+            return Err(ApiError::new(ErrorCode::InUse, message, hint));
+        }
         Ok(chosen.block.clone())
     }
 
@@ -469,8 +494,12 @@ impl Inner {
         disks.into_iter().zip(contents).map(candidate).collect()
     }
 
-    /// `lqx-` and the last six digits of the first NIC's MAC address.
+    /// The name from DHCP, or else `lqx-` and the last six digits of the first NIC's MAC address.
     fn default_name(&self) -> Name {
+        let management = self.environment.management.as_ref();
+        if let Some(name) = management.and_then(|it| it.state().hostname?.parse().ok()) {
+            return name;
+        }
         let nics = inventory::nics(&self.environment.roots);
         let mac = nics
             .first()

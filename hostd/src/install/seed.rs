@@ -38,10 +38,10 @@ use super::fat::Fat;
 use super::fetch::{FetchError, fetch};
 use super::iso::Iso;
 use super::seed_text;
-use crate::host::Roots;
-use crate::host::blocks;
+use crate::host::blocks::Block;
 use crate::host::cmdline::Cmdline;
 use crate::host::read_at::{Device, ReadAt as _};
+use crate::host::{Roots, probe};
 
 /// Label of a seed volume.
 pub const LABEL: &str = "LQX_SEED";
@@ -182,13 +182,17 @@ impl Seed {
 impl SeedPlace {
     /// Looks for a seed; the command line counts before a volume. Looks once: media may still be appearing.
     pub fn find(roots: &Roots, cmdline: &Cmdline) -> Result<Option<Self>, SeedError> {
+        Self::among(probe::possible_media(roots), cmdline)
+    }
+
+    pub(super) fn among(blocks: Vec<Block>, cmdline: &Cmdline) -> Result<Option<Self>, SeedError> {
         if let Some(url) = &cmdline.seed {
             return Ok(Some(Self::Url {
                 url: url.clone(),
                 sha256: cmdline.seed_sha256.clone(),
             }));
         }
-        for block in blocks::all(roots) {
+        for block in blocks {
             let Ok(device) = Device::open(&block.path) else {
                 continue;
             };
@@ -233,6 +237,11 @@ impl SeedPlace {
             }
         }
     }
+}
+
+/// Whether the device is a seed volume.
+pub(super) fn is_on(block: &Block) -> bool {
+    Device::open(&block.path).is_ok_and(|device| read_volume(&device).is_some())
 }
 
 /// `None`: not a seed volume. `Some(None)`: one without the file.

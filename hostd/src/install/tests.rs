@@ -7,6 +7,7 @@ mod contribution;
 mod foreign;
 mod mirrors;
 mod reinstall;
+mod seed_volumes;
 
 use std::cell::RefCell;
 use std::fs;
@@ -516,6 +517,7 @@ impl FakeMachine {
             cmdline: Cmdline::default(),
             loader,
             keys: Vec::new(),
+            management: None,
             scratch: self.folder.path().join("scratch"),
             power: Power::Pretend,
         }

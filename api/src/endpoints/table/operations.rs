@@ -167,6 +167,8 @@ endpoints! {
 
     /// Returns the installer's status and the available disks.
     install_get(): install Get "/install", [ClusterView on Cluster], AnyHost, Install, NoBody => 200 Json<InstallStatus>;
+    /// Stops waiting for a seed. An installation that has started continues.
+    install_seed_cancel(): install Delete "/install/seed", [ClusterAdmin on Cluster], AnyHost, Install, NoBody => 200 Json<InstallStatus>;
     /// Installs limiquantix on a disk and reboots from that disk.
     install_start(): install Post "/install", [ClusterAdmin on Cluster], AnyHost, Install, Json<InstallRequest> => 202 Json<InstallStatus>;
 }

@@ -178,6 +178,7 @@ mod tests {
                 ..DiskInfo::default()
             }],
             phase: InstallPhase::Waiting,
+            awaits_seed: false,
         }));
         state.on_key(crate::console::keys::Key::Enter);
         assert_eq!(state.screen, Screen::InstallDisks);
@@ -205,6 +206,7 @@ mod tests {
             version: "0.1.0".into(),
             disks: vec![disk],
             phase,
+            awaits_seed: false,
         }));
         let text = rendered(&state);
         assert!(

@@ -28,3 +28,8 @@ pub(super) async fn install_start(call: Call) -> Result<Reply, ApiError> {
     call.note(&request.disk, "ok").await?;
     Reply::json(&installer(&call)?.start(request).await?, None)
 }
+
+pub(super) async fn install_seed_cancel(call: Call) -> Result<Reply, ApiError> {
+    installer(&call)?.cancel_seed_search();
+    install_get(call).await
+}

@@ -693,12 +693,15 @@ impl SystemApi for FakeSystem {
 struct FakeInstaller;
 
 impl InstallerApi for FakeInstaller {
+    fn cancel_seed_search(&self) {}
+
     fn status(&self) -> BoxFuture<'_, Result<InstallStatus, ApiError>> {
         Box::pin(async {
             Ok(InstallStatus {
                 version: "0.0.0-test".to_owned(),
                 disks: Vec::new(),
                 phase: InstallPhase::Waiting,
+                awaits_seed: false,
             })
         })
     }
