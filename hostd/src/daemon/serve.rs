@@ -542,12 +542,18 @@ fn joining(
     neighbours: &Neighbours,
 ) -> Result<Joining> {
     let address = daemon.address.clone();
+    // The serial number identifies a pending host. Its registration replaces this inventory.
+    let mut inventory = daemon.inventory.clone();
+    let serial = crate::host::inventory::serial(&daemon.roots);
+    if !serial.is_empty() {
+        inventory.product += &format!(", serial number {serial}");
+    }
     let joiner = Joiner {
         folder: daemon.state.clone(),
         host: config.host,
         name: config.name.clone(),
         version: daemon.version.clone(),
-        inventory: daemon.inventory.clone(),
+        inventory,
         fingerprint: tls.fingerprint().to_string(),
         key: peers.key().to_owned(),
         port: daemon.peer_port,
