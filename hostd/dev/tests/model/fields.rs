@@ -85,7 +85,7 @@ const REQUEST_ONLY: &str = "time_zone pci_slots ovf_environment";
 /// Observations, which are not compared.
 pub const STATUS: &str = "host intent host_unreachable needs_source replica_role generation \
     last_exit condition can migration_task created_at revision home_nodes default_queues warnings \
-    misplaced open_to leased unprotected storage failover";
+    misplaced open_to leased unprotected storage failover remedy";
 
 pub fn classes() -> impl Iterator<Item = (&'static str, Class)> {
     let settings = SETTINGS.iter().map(|it| (it.0, it.1));

@@ -179,8 +179,8 @@ features! {
     CopyPlacement = 6,
     /// A host that has lost a pool keeps the VMs whose I/O works.
     PartialPoolLoss = 6,
-/// A recovery plan remembers its last successful test.
-PassedTests = 6,
+    /// The timeline names cancellations, and a plan remembers its last successful test.
+    Cancellations = 6,
 }
 
 impl State {

@@ -43,7 +43,9 @@ pub(super) async fn control(
     };
     let status = if_supported(status)?;
     let status = status.ok_or_else(|| Failure::unsupported("updates that the cluster runs"))?;
-    let phase = match status.cancelled {
+    // Hosts on 0.4.0 have only the message.
+    let message = status.error.as_ref().map(|it| it.message.as_str());
+    let phase = match status.cancelled || message == Some("the task was cancelled") {
         true => "cancelled".to_owned(),
         false => word(&status.phase),
     };
