@@ -5,15 +5,19 @@
 //! exist. A copy of a repository can still lack packs that its index names, so a backup also looks
 //! for each pack that it relies on, and verifies the index file that describes that pack.
 //!
+//! Readers of recovery points use the cache too, and load only the entries of one snapshot.
+//!
 //! ```text
-//!   header length u64 | header (JSON) | packs: ID, size, index file | data blobs: ID, pack number
-//!                     | trees: ID, pack number, offset, two lengths
+//!   header length u64 | header (JSON) | packs: ID, size, index file
+//!                     | data blobs, then trees: ID, pack number, offset, two lengths
 //! ```
-//! The tables of blobs are sorted by ID. Numbers are little-endian.
+//! The tables of blobs are sorted by ID. Numbers are little-endian. The file of a version with
+//! other records has another size, and is ignored.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 use std::sync::{Mutex, Once};
@@ -39,8 +43,7 @@ const AGE_RENEWED: Duration = Duration::from_secs(20 * 3600);
 const NEW_FILES_MAX: usize = 256;
 const HEADER_BYTES_MAX: u64 = 64 << 20;
 const PACK_RECORD_BYTES: u64 = 72;
-const DATA_RECORD_BYTES: u64 = 36;
-const TREE_RECORD_BYTES: u64 = 48;
+const BLOB_RECORD_BYTES: u64 = 48;
 /// Up to this many packs are always looked for one by one.
 const READS_MIN: u64 = 256;
 /// Listing this many packs takes about as long as one of the parallel reads.
@@ -143,6 +146,34 @@ impl Repository {
         })
     }
 
+    /// A tree, and an index with at least its chunks and all trees. `None` unless the cache and the
+    /// newer index files have them. Requires a lock.
+    pub(crate) fn cached_tree(
+        &self,
+        id: &Id,
+        progress: &Progress,
+    ) -> Result<Option<(Tree, Index)>> {
+        let Some((cache, new_files)) = self.valid_cache(AGE_MAX)? else {
+            return Ok(None);
+        };
+        let mut index = Index::load_files(self, &new_files, progress)?;
+        let mut trees = cache.table(BlobKind::Tree);
+        cache.or_warn(trees.try_for_each(|at| cache.copy_to(&mut index, at)));
+        index.sort();
+        let Ok(tree) = tolerate_damage(self.tree(&index, id))? else {
+            return Ok(None);
+        };
+        let chunks = || tree.nodes.iter().flat_map(|it| it.content.ids());
+        for chunk in chunks() {
+            progress.check()?;
+            cache.or_warn(cache.copy_chunk_to(&mut index, chunk));
+        }
+        index.sort();
+        let is_complete = chunks().all(|it| index.blob(BlobKind::Data, it).is_some())
+            && tree.nodes.iter().all(|it| it.subtree.is_none());
+        Ok(is_complete.then_some((tree, index)))
+    }
+
     /// The cache, and the index files that it does not cover.
     fn valid_cache(&self, age_max: Duration) -> Result<Option<(Cache, Vec<Id>)>> {
         let path = self.cache.as_ref().map(|it| it.join(self.id()));
@@ -221,27 +252,16 @@ impl SoundBlobs<'_> {
     }
 
     pub(crate) fn tree(&self, id: &Id) -> Result<Tree> {
-        let Some(((pack, _), record)) = self.cached(BlobKind::Tree, id) else {
+        let Some(((pack, _), blob)) = self.cached(BlobKind::Tree, id) else {
             return self.repository.tree(&self.index, id);
-        };
-        let blob = Blob {
-            id: *id,
-            kind: BlobKind::Tree,
-            offset: u32::from_le_bytes(field(&record, 36)),
-            length: u32::from_le_bytes(field(&record, 40)),
-            uncompressed_length: u32::from_le_bytes(field(&record, 44)),
         };
         self.repository.tree(&Index::of_blob(pack, blob)?, id)
     }
 
-    fn cached(&self, kind: BlobKind, id: &Id) -> Option<(SizedFile, Vec<u8>)> {
+    fn cached(&self, kind: BlobKind, id: &Id) -> Option<(SizedFile, Blob)> {
         let cache = self.cache.as_ref()?;
-        let ((pack, file), record) = cache.find(kind, id).unwrap_or_else(|error| {
-            cache.warned.call_once(|| {
-                tracing::warn!(%error, "could not read the index cache; storing chunks again");
-            });
-            None
-        })?;
+        let (_, entry) = cache.or_warn(cache.find(kind, id))??;
+        let (pack, file) = cache.or_warn(cache.pack(&entry))?;
         let is_intact = || {
             let loaded = Index::load_files(self.repository, &[file], &Progress::default());
             let loaded = loaded.inspect_err(|error| tracing::warn!(%error, "storing chunks again"));
@@ -249,7 +269,7 @@ impl SoundBlobs<'_> {
         };
         let mut checked = locked(&self.checked);
         let is_usable = !self.checks_packs || *checked.entry((file, 0)).or_insert_with(is_intact);
-        is_usable.then_some((pack, record))
+        is_usable.then_some((pack, entry.blob))
     }
 }
 
@@ -265,8 +285,8 @@ impl Cache {
         let packs_offset = 8 + length;
         let tables_offset =
             packs_offset.checked_add(header.packs.checked_mul(PACK_RECORD_BYTES)?)?;
-        let size = (header.data_blobs.checked_mul(DATA_RECORD_BYTES)?)
-            .checked_add(header.trees.checked_mul(TREE_RECORD_BYTES)?)?
+        let size = (header.data_blobs.checked_add(header.trees)?)
+            .checked_mul(BLOB_RECORD_BYTES)?
             .checked_add(tables_offset)?;
         (file.metadata().ok()?.len() == size).then(|| Self {
             file,
@@ -277,21 +297,48 @@ impl Cache {
         })
     }
 
-    /// IDs are evenly distributed, so interpolation finds a record with about five reads.
-    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<(IndexedPack, Vec<u8>)>> {
+    /// A blob that the cache fails to supply is stored again, or looked up in the whole index.
+    fn or_warn<T>(&self, result: io::Result<T>) -> Option<T> {
+        if let Err(error) = &result {
+            (self.warned).call_once(|| tracing::warn!(%error, "could not read the index cache"));
+        }
+        result.ok()
+    }
+
+    /// The numbers of a table's records.
+    fn table(&self, kind: BlobKind) -> Range<u64> {
         let data_blobs = self.header.data_blobs;
-        let (skipped, width, count) = match kind {
-            BlobKind::Data => (0, DATA_RECORD_BYTES, data_blobs),
-            BlobKind::Tree => (
-                data_blobs * DATA_RECORD_BYTES,
-                TREE_RECORD_BYTES,
-                self.header.trees,
-            ),
+        match kind {
+            BlobKind::Data => 0..data_blobs,
+            BlobKind::Tree => data_blobs..data_blobs + self.header.trees,
+        }
+    }
+
+    /// Adds all copies of a chunk, because one of them may prove damaged.
+    fn copy_chunk_to(&self, index: &mut Index, id: &Id) -> io::Result<()> {
+        let Some((found, _)) = self.find(BlobKind::Data, id)? else {
+            return Ok(());
         };
+        let is_copy = |at: &u64| self.entry(*at).is_ok_and(|it| it.blob.id == *id);
+        let earlier = (0..found).rev().take_while(is_copy);
+        let later = (found + 1..self.header.data_blobs).take_while(is_copy);
+        (earlier.chain([found]).chain(later)).try_for_each(|at| self.copy_to(index, at))
+    }
+
+    fn copy_to(&self, index: &mut Index, at: u64) -> io::Result<()> {
+        let entry = self.entry(at)?;
+        let (pack, index_file) = self.pack(&entry)?;
+        index.add_cached(pack, index_file, entry.blob);
+        Ok(())
+    }
+
+    /// IDs are evenly distributed, so interpolation finds a record with about five reads.
+    fn find(&self, kind: BlobKind, id: &Id) -> io::Result<Option<(u64, Entry)>> {
         let prefix = |id: &[u8]| u128::from(u64::from_be_bytes(std::array::from_fn(|at| id[at])));
-        let (wanted, mut record) = (id.bytes(), vec![0; width as usize]);
+        let (wanted, table) = (id.bytes(), self.table(kind));
         // The records `low..high` remain. Their prefixes are within `least..=most`.
-        let (mut low, mut high, mut least, mut most) = (0, count, 0, u128::from(u64::MAX));
+        let (mut low, mut high, mut least, mut most) =
+            (table.start, table.end, 0, u128::from(u64::MAX));
         let mut reads = 0;
         while low < high {
             let span = high - low;
@@ -299,20 +346,38 @@ impl Cache {
                 0..8 => (u128::from(span) * (prefix(&wanted) - least) / (most - least + 1)) as u64,
                 _ => span / 2,
             } + low;
-            let offset = self.tables_offset + skipped + at * width;
-            self.file.read_exact_at(&mut record, offset)?;
-            match record[..32].cmp(&wanted[..]) {
-                std::cmp::Ordering::Equal => return Ok(Some((self.pack(&record)?, record))),
-                std::cmp::Ordering::Less => (low, least) = (at + 1, prefix(&record)),
-                std::cmp::Ordering::Greater => (high, most) = (at, prefix(&record)),
+            let entry = self.entry(at)?;
+            let found = entry.blob.id.bytes();
+            match found.cmp(&wanted) {
+                std::cmp::Ordering::Equal => return Ok(Some((at, entry))),
+                std::cmp::Ordering::Less => (low, least) = (at + 1, prefix(&found)),
+                std::cmp::Ordering::Greater => (high, most) = (at, prefix(&found)),
             }
             reads += 1;
         }
         Ok(None)
     }
 
-    fn pack(&self, record: &[u8]) -> io::Result<IndexedPack> {
-        let number = u64::from(u32::from_le_bytes(field(record, 32)));
+    fn entry(&self, at: u64) -> io::Result<Entry> {
+        let mut record = [0; BLOB_RECORD_BYTES as usize];
+        (self.file).read_exact_at(&mut record, self.tables_offset + at * BLOB_RECORD_BYTES)?;
+        let [pack, offset, length, uncompressed_length] =
+            [32, 36, 40, 44].map(|offset| u32::from_le_bytes(field(&record, offset)));
+        let blob = Blob {
+            id: Id::new(field(&record, 0)),
+            kind: match at < self.header.data_blobs {
+                true => BlobKind::Data,
+                false => BlobKind::Tree,
+            },
+            offset,
+            length,
+            uncompressed_length,
+        };
+        Ok(Entry { blob, pack })
+    }
+
+    fn pack(&self, entry: &Entry) -> io::Result<IndexedPack> {
+        let number = u64::from(entry.pack);
         let mut pack = [0; PACK_RECORD_BYTES as usize];
         (self.file).read_exact_at(&mut pack, self.packs_offset + number * PACK_RECORD_BYTES)?;
         let size = u64::from_le_bytes(field(&pack, 32));
@@ -355,11 +420,7 @@ fn write(path: &Path, header: &Header, index: &Index) -> io::Result<()> {
         file.write_all(&pack.stored_bytes.unwrap_or(0).to_le_bytes())?;
         file.write_all(&pack.index_file.bytes())?;
     }
-    for entry in sound(index, BlobKind::Data) {
-        file.write_all(&entry.blob.id.bytes())?;
-        file.write_all(&entry.pack.to_le_bytes())?;
-    }
-    for Entry { blob, pack } in sound(index, BlobKind::Tree) {
+    for Entry { blob, pack } in sound(index, BlobKind::Data).chain(sound(index, BlobKind::Tree)) {
         file.write_all(&blob.id.bytes())?;
         for number in [*pack, blob.offset, blob.length, blob.uncompressed_length] {
             file.write_all(&number.to_le_bytes())?;

@@ -85,6 +85,8 @@ pub(crate) struct Index {
     /// Blobs that only these index files describe count as missing.
     pub(crate) damaged_files: Vec<Id>,
     pack_positions: HashMap<Id, u32>,
+    /// The sizes of the packs that have only some of their entries here, by position.
+    partial_packs: HashMap<u32, u64>,
 }
 
 impl Index {
@@ -115,10 +117,21 @@ impl Index {
             Ok(())
         })?;
         let mut index = unlocked(index);
-        let order = |it: &Entry| (it.blob.id, it.blob.kind, it.pack, it.blob.offset);
-        index.entries.sort_unstable_by_key(order);
-        index.entries.dedup();
+        index.sort();
         Ok(index)
+    }
+
+    pub(crate) fn sort(&mut self) {
+        let order = |it: &Entry| (it.blob.id, it.blob.kind, it.pack, it.blob.offset);
+        self.entries.sort_unstable_by_key(order);
+        self.entries.dedup();
+    }
+
+    /// Adds one blob of a pack with this ID and size. Lookups then require [`Self::sort`].
+    pub(crate) fn add_cached(&mut self, (id, size): (Id, u64), index_file: Id, blob: Blob) {
+        let pack = self.add_pack(id, index_file, None);
+        self.partial_packs.insert(pack, size);
+        self.entries.push(Entry { blob, pack });
     }
 
     /// An index of one copy of one blob.
@@ -146,20 +159,24 @@ impl Index {
                 let reason = format!("its index has more than {LOADED_BLOBS_MAX} entries");
                 return Err(Error::Unsupported(reason));
             }
-            let pack = *self.pack_positions.entry(id).or_insert_with(|| {
-                self.packs.push(Pack {
-                    id,
-                    index_file,
-                    stored_bytes: None,
-                    is_sound: false,
-                    received,
-                });
-                self.packs.len() as u32 - 1
-            });
+            let pack = self.add_pack(id, index_file, received);
             self.entries
                 .extend(blobs.into_iter().map(|blob| Entry { blob, pack }));
         }
         Ok(())
+    }
+
+    fn add_pack(&mut self, id: Id, index_file: Id, received: Option<Timestamp>) -> u32 {
+        *self.pack_positions.entry(id).or_insert_with(|| {
+            self.packs.push(Pack {
+                id,
+                index_file,
+                stored_bytes: None,
+                is_sound: false,
+                received,
+            });
+            self.packs.len() as u32 - 1
+        })
     }
 
     /// The size that each pack should have.
@@ -167,6 +184,9 @@ impl Index {
         let mut expected_bytes = vec![PACK_OVERHEAD_BYTES; self.packs.len()];
         for Entry { blob, pack } in &self.entries {
             expected_bytes[*pack as usize] += u64::from(blob.length) + header_entry_bytes(blob);
+        }
+        for (pack, size) in &self.partial_packs {
+            expected_bytes[*pack as usize] = *size;
         }
         expected_bytes
     }

@@ -155,6 +155,7 @@ impl Repository {
     }
 
     /// Makes reads wait for no lock, as a failover requires. A running prune fails instead.
+    /// Such reads also use the index cache.
     pub fn with_priority(mut self) -> Self {
         self.has_priority = true;
         self

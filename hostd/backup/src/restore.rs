@@ -39,10 +39,26 @@ impl fmt::Debug for SnapshotReader {
 impl Repository {
     /// Opens a snapshot, waiting for a running prune. Also works on a full or read-only target.
     pub fn reader(&self, id: SnapshotId, progress: &Progress) -> Result<SnapshotReader> {
+        // Each recovery point is opened several times.
+        self.open_snapshot(id, self.has_priority, progress)
+    }
+
+    fn open_snapshot(
+        &self,
+        id: SnapshotId,
+        uses_cache: bool,
+        progress: &Progress,
+    ) -> Result<SnapshotReader> {
         let tree = self.snapshot_file(id)?.tree;
         let lock = self.lock_for_reading(progress)?;
-        let index = Index::load(self, progress)?;
-        let mut files = self.tree(&index, &tree)?.nodes;
+        let cached = uses_cache.then(|| self.cached_tree(&tree, progress));
+        let (mut files, index) = match cached.transpose()?.flatten() {
+            Some((found, index)) => (found.nodes, index),
+            None => {
+                let index = Index::load(self, progress)?;
+                (self.tree(&index, &tree)?.nodes, index)
+            }
+        };
         files.retain(|node| node.kind == "file");
         Ok(SnapshotReader {
             repository: self.clone(),
@@ -145,7 +161,7 @@ impl Repository {
     /// Reads and checks all data of a snapshot. Later backups store damaged chunks again, which
     /// also repairs this snapshot if the disk still has them.
     pub fn verify(&self, id: SnapshotId, progress: &Progress) -> Result<()> {
-        let reader = self.reader(id, progress)?;
+        let reader = self.open_snapshot(id, false, progress)?;
         let index = &reader.index;
         let used = index.flags();
         self.mark_used(index, reader.tree, &used)?;

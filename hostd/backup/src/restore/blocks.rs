@@ -31,7 +31,7 @@ pub struct BlockReader {
     chunks: Chunks,
     /// Newest last.
     cache: Mutex<VecDeque<(Id, Chunk)>>,
-    /// The index files that were written after the snapshot was opened, and when they were loaded.
+    /// The index files that were not loaded with the snapshot, and when they were loaded.
     repairs: Mutex<Option<(Instant, Arc<Index>)>>,
 }
 
@@ -177,7 +177,9 @@ impl BlockReader {
         let known: HashSet<&Id> = self.snapshot.index.files.iter().collect();
         let files = repository.store.list(Kind::Index)?.into_iter();
         let files = Vec::from_iter(files.map(|it| it.0).filter(|id| !known.contains(id)));
-        let index = Arc::new(Index::load_files(repository, &files, &Progress::default())?);
+        let mut index = Index::load_files(repository, &files, &Progress::default())?;
+        index.retain_chunks(self.chunks.ids());
+        let index = Arc::new(index);
         *repairs = Some((Instant::now(), Arc::clone(&index)));
         Ok(index)
     }

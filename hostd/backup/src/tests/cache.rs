@@ -195,3 +195,38 @@ fn many_packs_are_checked_with_one_listing() {
     let reads_pack = |it: &&String| *it != "GET data/" && !it.starts_with("GET index/");
     assert_eq!(requests.iter().filter(reads_pack).count(), 1);
 }
+
+#[test]
+fn a_recovery_point_is_checked_and_read_with_only_the_new_index_files() {
+    let (fixture, progress) = (Fixture::new(), &Progress::default());
+    let (server, config) = Server::start(&fixture);
+    let mut disk = noise(1, MIB + 4096);
+    let old = back_up(&fixture.repository, &disk).unwrap().id;
+    add_blobs(&fixture.repository, 3, 10);
+    let repository = cached(&fixture, open(&config)).with_priority();
+    disk[MIB] ^= 1;
+    let new = back_up(&fixture.repository, &disk).unwrap().id;
+    server.requests.lock().unwrap().clear();
+
+    let reader = repository.check_complete(new, progress).unwrap();
+    assert!(reader.read_file(DISK).unwrap() == disk);
+    assert_eq!(reader.differences(DISK, old, DISK).unwrap().len(), 1);
+    let mut requests = server.requests.lock().unwrap().clone();
+    requests.retain(|it| it.starts_with("GET index/") && it != "GET index/");
+    assert_eq!(requests.len(), 1, "{requests:?}");
+
+    fs::remove_file(&fixture.files(Kind::Pack)[0]).unwrap();
+    let checked = repository.check_complete(new, progress);
+    assert!(matches!(checked, Err(Error::Damaged(_))), "{checked:?}");
+}
+
+#[test]
+fn a_cached_reader_knows_every_copy_of_a_chunk() {
+    let (fixture, progress) = (Fixture::new(), &Progress::default());
+    let point = back_up(&fixture.repository, &noise(1, 16)).unwrap().id;
+    let [chunk, _] = [5, 9].map(|count| add_blobs(&fixture.repository, 1, count)[0]);
+    let repository = cached(&fixture, fixture.repository.clone());
+    let tree = repository.snapshot_file(point).unwrap().tree;
+    let (_, index) = repository.cached_tree(&tree, progress).unwrap().unwrap();
+    assert_eq!(index.find(BlobKind::Data, &chunk).len(), 3);
+}

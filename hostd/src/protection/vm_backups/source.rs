@@ -161,6 +161,7 @@ impl Backups {
         let [old_file, file] = [base, new].map(|it| manifest::disk_file(it.disk as usize));
         let comparing = session.run(move |repository, progress| {
             let repository = repository.clone().with_priority();
+            repository.update_cache(false, progress)?;
             let reader = repository.reader(snapshot, progress)?.into_blocks(&file)?;
             match reader.differences(old, &old_file) {
                 Ok(mut ranges) => {

@@ -215,6 +215,7 @@ fn inspect(
         let cause = "its manifest is invalid, or needs a newer version at the receiving site";
         return Err(Error::Invalid(cause.to_owned()));
     };
+    repository.update_cache(false, progress)?;
     let reader = repository.check_complete(id, progress)?;
     for (index, disk) in contents.disks.iter().enumerate() {
         let name = manifest::disk_file(index);

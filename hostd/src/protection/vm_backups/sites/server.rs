@@ -34,8 +34,9 @@ const THREADS_MAX: usize = 16;
 /// Less than the time for which a client waits.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(45);
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// An unused repository is closed after this time, which unmounts an NFS target.
-const CLOSE_AFTER: Duration = Duration::from_secs(5 * 60);
+/// An unused repository is closed after this time, which unmounts an NFS target. It exceeds the
+/// default RPO, because a new server reads the whole index to count its entries.
+const CLOSE_AFTER: Duration = Duration::from_secs(20 * 60);
 
 /// Gives the API access to the repositories of paired sites.
 pub struct SiteServer {
