@@ -397,7 +397,7 @@ impl Machine {
     }
 
     /// Whether the current boot runs the lab agent.
-    pub(crate) fn has_agent(&self) -> bool {
+    pub fn has_agent(&self) -> bool {
         matches!(&self.config.boot, Boot::Direct { arguments, .. } if arguments.contains("lqx.agent="))
     }
 

@@ -12,6 +12,7 @@ use jiff::Timestamp;
 
 use crate::cache::SoundBlobs;
 use crate::crypto::{hash, is_zero, zero_chunk};
+use crate::delta::DeltaSender;
 use crate::id::Id;
 use crate::index::{BLOBS_MAX, BlobKind};
 use crate::lock::{Lock, Role};
@@ -132,6 +133,7 @@ impl Repository {
             progress,
             sound,
             packer: Packer::new(self, &lock, progress),
+            deltas: DeltaSender::negotiate(self)?,
             added: Mutex::default(),
             parent: None,
             stats: BackupStats {
@@ -228,7 +230,7 @@ impl Disk<'_> {
     }
 }
 
-/// The chunks of a disk. Those in `to_read` have no ID yet.
+/// The chunks of a disk. Those in `to_read` still have the parent's ID, or the default.
 struct Plan {
     content: Chunks,
     to_read: Vec<usize>,
@@ -239,7 +241,8 @@ struct Writer<'a> {
     progress: &'a Progress,
     sound: SoundBlobs<'a>,
     packer: Packer<'a>,
-    added: Mutex<HashSet<(BlobKind, Id)>>,
+    deltas: Option<DeltaSender<'a>>,
+    added: Mutex<HashSet<Id>>,
     /// The files of the parent snapshot that was needed last.
     parent: Option<(SnapshotId, Vec<Node>)>,
     stats: BackupStats,
@@ -264,6 +267,9 @@ impl Writer<'_> {
             });
         }
         self.parent = None;
+        if let Some(deltas) = &self.deltas {
+            deltas.flush(&self.packer)?;
+        }
         let encoded = Tree { nodes }.encode();
         let (id, compressed, length) = encoded.map_err(|it| Error::Invalid(it.to_string()))?;
         if !self.sound.contains(BlobKind::Tree, &id)? {
@@ -296,7 +302,7 @@ impl Writer<'_> {
                     Some(known) if length == CHUNK_BYTES => known,
                     _ => {
                         let zeros = &vec![0; length as usize];
-                        self.store(&mut Encoder::default(), BlobKind::Data, zeros)?
+                        self.store(&mut Encoder::default(), zeros, None)?
                     }
                 };
                 zero_id = Some(id);
@@ -311,7 +317,8 @@ impl Writer<'_> {
                 self.stats.reused_bytes += count * length;
                 (known, count)
             } else {
-                content.push(Id::default(), 1);
+                let old = parent.as_ref().and_then(|it| it.content.get(number));
+                content.push(old.filter(|it| *it != zero_chunk()).unwrap_or_default(), 1);
                 to_read.push(number);
                 self.stats.read_bytes += length;
                 continue;
@@ -342,7 +349,8 @@ impl Writer<'_> {
                 let read = disk.source.read_at(buffer, range.start);
                 read.and_then(|()| disk.source.release(range))
                     .map_err(|error| disk.failure(error))?;
-                let id = self.store(encoder, BlobKind::Data, buffer)?;
+                let old = locked(&content).get(number);
+                let id = self.store(encoder, buffer, old)?;
                 locked(&content).set(number, id);
                 self.progress.advance(buffer.len() as u64);
                 Ok(())
@@ -374,15 +382,22 @@ impl Writer<'_> {
         Ok(position.map(|at| nodes.swap_remove(at)))
     }
 
-    fn store(&self, encoder: &mut Encoder, kind: BlobKind, plain: &[u8]) -> Result<Id> {
+    /// `old` is the chunk that this one replaces.
+    fn store(&self, encoder: &mut Encoder, plain: &[u8], old: Option<Id>) -> Result<Id> {
         let is_zero_chunk = plain.len() as u64 == CHUNK_BYTES && is_zero(plain);
         let id = if is_zero_chunk {
             zero_chunk()
         } else {
             hash(plain)
         };
-        if !self.sound.contains(kind, &id)? && locked(&self.added).insert((kind, id)) {
-            encoder.add(&self.packer, kind, id, plain)?;
+        if !self.sound.contains(BlobKind::Data, &id)? && locked(&self.added).insert(id) {
+            if let Some(deltas) = &self.deltas
+                && let Some(base) = old.and_then(|it| self.sound.base(&it))
+            {
+                deltas.add(&self.packer, base, id, plain.to_vec())?;
+            } else {
+                encoder.add(&self.packer, BlobKind::Data, id, plain)?;
+            }
         }
         Ok(id)
     }

@@ -25,6 +25,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
+use crate::delta::{BLOCK_BYTES, Base};
 use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{BLOBS_MAX, Blob, BlobKind, Entry, Index};
@@ -249,6 +250,18 @@ impl SoundBlobs<'_> {
         let sound = copies.filter(|it| self.index.pack(it).is_sound);
         let packs = sound.map(|it| (self.index.pack(it).id, self.pack_bytes[it.pack as usize]));
         packs.chain(self.cached(kind, id).map(|it| it.0)).collect()
+    }
+
+    /// A copy of a chunk, unless it is so small that a delta against it would save nothing.
+    pub(crate) fn base(&self, id: &Id) -> Option<Base> {
+        let mut copies = self.index.entries[self.index.find(BlobKind::Data, id)].iter();
+        let (pack, blob) = match copies.find(|it| self.index.pack(it).is_sound) {
+            Some(entry) => (self.index.pack(entry).id, entry.blob),
+            None => self
+                .cached(BlobKind::Data, id)
+                .map(|(pack, blob)| (pack.0, blob))?,
+        };
+        (blob.length as usize > BLOCK_BYTES).then_some(Base { pack, blob })
     }
 
     pub(crate) fn tree(&self, id: &Id) -> Result<Tree> {

@@ -22,6 +22,7 @@ mod server;
 
 mod cache;
 mod crypto;
+mod delta;
 mod id;
 mod index;
 mod key_file;

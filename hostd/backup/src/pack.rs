@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::crypto::{OVERHEAD_BYTES, hash};
+use crate::crypto::{Cipher, OVERHEAD_BYTES, hash};
 use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::index::{Blob, BlobKind, Entry, Index, IndexFile, IndexPack};
@@ -56,9 +56,50 @@ pub(crate) struct Packer<'a> {
 }
 
 #[derive(Default)]
-struct OpenPack {
+pub(crate) struct OpenPack {
     data: Vec<u8>,
     blobs: Vec<Blob>,
+}
+
+impl OpenPack {
+    pub(crate) fn push(&mut self, kind: BlobKind, id: Id, sealed: &[u8], uncompressed_length: u32) {
+        if self.data.is_empty() && kind == BlobKind::Data {
+            self.data.reserve(PACK_BYTES + 2 * CHUNK_BYTES as usize);
+        }
+        let (offset, length) = (self.data.len() as u32, sealed.len() as u32);
+        self.blobs.push(Blob {
+            id,
+            kind,
+            offset,
+            length,
+            uncompressed_length,
+        });
+        self.data.extend_from_slice(sealed);
+    }
+
+    /// Returns the pack's index entry and its file.
+    pub(crate) fn finish(self, cipher: &Cipher) -> (IndexPack, Vec<u8>) {
+        let Self { mut data, blobs } = self;
+        let mut header = Vec::new();
+        for blob in &blobs {
+            let is_compressed = blob.uncompressed_length != 0;
+            header.push(u8::from(blob.kind == BlobKind::Tree) + 2 * u8::from(is_compressed));
+            header.extend(blob.length.to_le_bytes());
+            if is_compressed {
+                header.extend(blob.uncompressed_length.to_le_bytes());
+            }
+            header.extend(blob.id.bytes());
+        }
+        let header = cipher.seal(&header);
+        data.extend_from_slice(&header);
+        data.extend((header.len() as u32).to_le_bytes());
+        let entry = IndexPack {
+            id: hash(&data),
+            blobs,
+            received: None,
+        };
+        (entry, data)
+    }
 }
 
 impl<'a> Packer<'a> {
@@ -91,18 +132,7 @@ impl<'a> Packer<'a> {
         uncompressed_length: u32,
     ) -> Result<()> {
         let mut open = locked(&self.open[kind as usize]);
-        if open.data.is_empty() && kind == BlobKind::Data {
-            open.data.reserve(PACK_BYTES + 2 * CHUNK_BYTES as usize);
-        }
-        let (offset, length) = (open.data.len() as u32, sealed.len() as u32);
-        open.blobs.push(Blob {
-            id,
-            kind,
-            offset,
-            length,
-            uncompressed_length,
-        });
-        open.data.extend_from_slice(sealed);
+        open.push(kind, id, sealed, uncompressed_length);
         if open.data.len() < PACK_BYTES && open.blobs.len() < self.pack_blobs_max {
             return Ok(());
         }
@@ -111,7 +141,7 @@ impl<'a> Packer<'a> {
         self.upload(full)
     }
 
-    /// Makes all added blobs durable and indexed. Returns the total size of the stored packs.
+    /// Makes all added blobs durable and indexed. Returns the total size of the uploads.
     pub(crate) fn flush(&self) -> Result<u64> {
         for open in &self.open {
             let pack = mem::take(&mut *locked(open));
@@ -123,29 +153,24 @@ impl<'a> Packer<'a> {
         Ok(self.stored_bytes.load(Relaxed))
     }
 
-    fn upload(&self, OpenPack { mut data, blobs }: OpenPack) -> Result<()> {
-        let mut header = Vec::new();
-        for blob in &blobs {
-            let is_compressed = blob.uncompressed_length != 0;
-            header.push(u8::from(blob.kind == BlobKind::Tree) + 2 * u8::from(is_compressed));
-            header.extend(blob.length.to_le_bytes());
-            if is_compressed {
-                header.extend(blob.uncompressed_length.to_le_bytes());
-            }
-            header.extend(blob.id.bytes());
-        }
-        let header = self.repository.cipher.seal(&header);
-        data.extend_from_slice(&header);
-        data.extend((header.len() as u32).to_le_bytes());
-        let (id, size) = (hash(&data), data.len() as u64);
-        self.repository.bandwidth.upload.wait(size, self.progress);
-        self.repository.store.write(Kind::Pack, &id, data.into())?;
-        self.stored_bytes.fetch_add(size, Relaxed);
-        locked(&self.unindexed).packs.push(IndexPack {
-            id,
-            blobs,
-            received: None,
-        });
+    fn upload(&self, pack: OpenPack) -> Result<()> {
+        let (entry, data) = pack.finish(&self.repository.cipher);
+        self.admit_upload(data.len() as u64);
+        self.repository
+            .store
+            .write(Kind::Pack, &entry.id, data.into())?;
+        self.index(entry)
+    }
+
+    /// Counts an upload, and waits until the bandwidth limit allows it.
+    pub(crate) fn admit_upload(&self, bytes: u64) {
+        self.repository.bandwidth.upload.wait(bytes, self.progress);
+        self.stored_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Adds a stored pack to the next index file.
+    pub(crate) fn index(&self, pack: IndexPack) -> Result<()> {
+        locked(&self.unindexed).packs.push(pack);
         let is_due = self.repository.role == Role::Remote
             && locked(&self.indexed_at).elapsed() >= REMOTE_INDEX_INTERVAL;
         self.write_index(if is_due { 1 } else { INDEX_FILE_BLOBS })
@@ -268,12 +293,17 @@ impl Encoder {
         id: Id,
         plain: &[u8],
     ) -> Result<()> {
-        let cipher = &packer.repository.cipher;
+        let (sealed, uncompressed_length) = self.seal(&packer.repository.cipher, plain);
+        packer.add(kind, id, &sealed, uncompressed_length)
+    }
+
+    /// Also returns the uncompressed length, or zero if compression does not pay.
+    pub(crate) fn seal(&mut self, cipher: &Cipher, plain: &[u8]) -> (Vec<u8>, u32) {
         match self.0.compress(plain) {
             Ok(compressed) if compressed.len() < plain.len() => {
-                packer.add(kind, id, &cipher.seal(&compressed), plain.len() as u32)
+                (cipher.seal(&compressed), plain.len() as u32)
             }
-            _ => packer.add(kind, id, &cipher.seal(plain), 0),
+            _ => (cipher.seal(plain), 0),
         }
     }
 }

@@ -79,7 +79,7 @@ pub struct BackupStats {
     pub read_bytes: u64,
     /// Taken from a parent snapshot without reading.
     pub reused_bytes: u64,
-    /// Added to the target, after deduplication and compression.
+    /// Added to the target, after deduplication and compression. For another site, sent to it.
     pub stored_bytes: u64,
 }
 

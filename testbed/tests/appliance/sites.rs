@@ -16,7 +16,8 @@ use api::vms::VmPhase;
 use serde_json::{from_value, json};
 use testbed::expect::{eventually, secs};
 use testbed::guest::{phase, powered_off, start_in_time};
-use testbed::lab::{Appliance, BOOT, Lab, lab_test_within};
+use testbed::lab::{Appliance, BOOT, HostBuilder, Lab, lab_test_within};
+use testbed::release::Older;
 
 use self::guest::{CHANGE_BYTES, Guest, INCREMENT_BYTES_MAX, Moment};
 use self::site::Site;
@@ -33,9 +34,27 @@ const WAIT: Duration = secs(240);
 #[test]
 #[ignore = "on request: `make prove GROUP=sites`"]
 fn a_vm_survives_the_loss_of_its_site_and_returns() -> Result<()> {
-    lab_test_within("sites", secs(2400), async |lab| {
+    run_sites("sites", None)
+}
+
+/// The failback sends in the other direction.
+#[test]
+#[ignore = "on request: `make test-full`"]
+fn a_released_site_receives_a_vm_and_returns_it() -> Result<()> {
+    run_sites("sites-released-b", Some(A + 1))
+}
+
+#[test]
+#[ignore = "on request: `make test-full`"]
+fn a_released_site_sends_a_vm_and_takes_it_back() -> Result<()> {
+    run_sites("sites-released-a", Some(A))
+}
+
+/// `released` is the machine that runs the last release.
+fn run_sites(name: &str, released: Option<usize>) -> Result<()> {
+    lab_test_within(name, secs(2400), async |lab| {
         let progress = Progress::new(lab)?;
-        let sites = progress.step("boot", Sites::boot(lab)).await?;
+        let sites = progress.step("boot", Sites::boot(lab, released)).await?;
         // This limit expires before the lab's, so that a hang is reported too.
         let steps = tokio::time::timeout(secs(1200), sites.run(lab, &progress)).await;
         let outcome = steps.unwrap_or_else(|elapsed| Err(elapsed.into()));
@@ -54,12 +73,17 @@ struct Sites {
 }
 
 impl Sites {
-    async fn boot(lab: &mut Lab) -> Result<Self> {
-        let hosts = ["lvm-a", "lvm-b"].map(|name| (1, lab.file(name)));
-        for (_, disk) in &hosts {
-            File::create(disk)?.set_len(512 << 20)?;
+    async fn boot(lab: &mut Lab, released: Option<usize>) -> Result<Self> {
+        let mut hosts = Vec::new();
+        for disk in ["lvm-a", "lvm-b"].map(|name| lab.file(name)) {
+            File::create(&disk)?.set_len(512 << 20)?;
+            let host = HostBuilder::storage().cpus(1).disks(&[disk]);
+            hosts.push(match released == Some(hosts.len()) {
+                true => host.initramfs(&Older::find()?.dist.join("initrd.lz4")),
+                false => host,
+            });
         }
-        for machine in lab.machines_with_cpus(&hosts)? {
+        for machine in lab.start_hosts(&hosts)? {
             lab.keep(Appliance::enrol(machine, BOOT).await?)?;
         }
         lab.pause_consoles()?;
@@ -294,6 +318,10 @@ fn without_agent() -> RecoveryStart {
 
 /// Fails if A has a VM process before, during or after `work`.
 async fn stays_down(lab: &mut Lab, work: impl Future<Output = Result<()>>) -> Result<()> {
+    // A released host has no agent to list its processes.
+    if !lab.appliances()[A].machine.has_agent() {
+        return work.await;
+    }
     let mut check = || -> Result<()> {
         let processes = lab.appliances()[A].agent()?.processes_with("hostd vmm")?;
         ensure!(processes.is_empty(), "A has started the outdated copy");

@@ -118,7 +118,7 @@ fn figures_traffic_after_scattered_writes() {
             guest.write(0, index * blocks / count * 4096, 4096);
         }
         let what = format!("{count} evenly spread writes of 4 KiB");
-        measure(&sites, &what, || main.ok("site sync dr"));
+        assert!(measure(&sites, &what, || main.ok("site sync dr")) <= 2.0);
     }
     dr.recovery("failover main --yes");
     assert!(dr.guest("web").read(0, DISK_MIB * MIB) == guest.read(0, DISK_MIB * MIB));

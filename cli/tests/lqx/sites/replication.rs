@@ -129,3 +129,22 @@ fn a_site_receives_more_than_its_quota_because_growth_starts_prunes() {
     dr.recovery("failover main --yes");
     assert!(dr.guest("web").read(0, 2 * MIB) == last);
 }
+
+#[test]
+fn scattered_writes_cross_the_link_as_blocks() {
+    const DISK_BYTES: usize = 48 * MIB;
+    let Sites { main, dr } = &Sites::start(1, 1);
+    main.ok("vm create web --memory 64M --disk-size 48M --start");
+    let guest = main.guest("web");
+    guest.write(0, 0, DISK_BYTES);
+    pair(main, dr, "");
+    main.ok("site protect dr --vm web");
+    for offset in (0..DISK_BYTES).step_by(100 * 4096) {
+        guest.write(0, offset, 4096);
+    }
+    let (_, bytes) = traffic(main, dr, || main.ok("site sync dr"));
+    println!("{bytes} of {DISK_BYTES} bytes crossed the link");
+    assert!(bytes <= DISK_BYTES / 50);
+    dr.recovery("failover main --yes");
+    assert!(dr.guest("web").read(0, DISK_BYTES) == guest.read(0, DISK_BYTES));
+}

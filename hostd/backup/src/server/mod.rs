@@ -4,6 +4,7 @@
 //! The server stores only packs and index entries that it has verified. Reads and prunes can
 //! therefore trust the index as they do in any other repository.
 
+mod deltas;
 mod packs;
 mod usage;
 
@@ -14,13 +15,14 @@ use bytes::Bytes;
 
 pub use self::usage::Space;
 use self::usage::Usage;
+use crate::delta::LIST_BYTES_MAX;
 use crate::id::Id;
 use crate::lock::{LockFile, Role};
 use crate::repository::{json_bytes_max, to_json};
 use crate::snapshot::SnapshotFile;
 use crate::store::{Kind, Part, Resource};
 use crate::workers::locked;
-use crate::{Error, Repository, Result};
+use crate::{CHUNK_BYTES, Error, Repository, Result};
 
 /// A tree is one blob, which holds a hash of 32 bytes for each MiB of a VM's data.
 const PACK_BYTES_MAX: u64 = 160 << 20;
@@ -80,6 +82,17 @@ impl RepositoryServer {
     pub fn body_bytes_max(name: &str) -> u64 {
         match Resource::parse(name) {
             Some(Resource::File(kind, _)) => file_bytes_max(kind),
+            Some(Resource::Hashes) => LIST_BYTES_MAX,
+            Some(Resource::Deltas) => deltas::BATCH_BYTES_MAX,
+            _ => 0,
+        }
+    }
+
+    /// The memory to reserve for an upload to `name`, besides its body.
+    pub fn working_bytes(name: &str) -> u64 {
+        match Resource::parse(name) {
+            Some(Resource::Hashes) => 4 * CHUNK_BYTES,
+            Some(Resource::Deltas) => deltas::BATCH_BYTES_MAX,
             _ => 0,
         }
     }
@@ -90,7 +103,7 @@ impl RepositoryServer {
             Some(Resource::Listing(_)) => LISTING_BYTES,
             Some(Resource::File(kind, _)) => file_bytes_max(kind),
             Some(Resource::Range(_, _, _, length)) => length,
-            None => 0,
+            Some(Resource::Hashes | Resource::Deltas) | None => 0,
         }
     }
 
@@ -116,6 +129,8 @@ impl RepositoryServer {
             ("PUT", Some(Resource::File(kind, id))) => {
                 self.write(kind, &id, body).map(|()| Some(Vec::new()))
             }
+            ("PUT", Some(Resource::Hashes)) => self.block_hashes(body.into()).map(Some),
+            ("PUT", Some(Resource::Deltas)) => self.rebuild(body.into()).map(Some),
             ("DELETE", Some(Resource::File(kind, id))) => {
                 self.remove(kind, &id).map(|()| Some(Vec::new()))
             }
@@ -143,6 +158,7 @@ impl RepositoryServer {
     fn read(&self, resource: Resource) -> Result<Option<Vec<u8>>> {
         let store = &self.repository.store;
         match resource {
+            Resource::Hashes | Resource::Deltas => Ok(Some(Vec::new())),
             Resource::Listing(Kind::Config | Kind::Reserve) => {
                 Err(refused("a file cannot be listed"))
             }

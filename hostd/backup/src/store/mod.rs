@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 pub use self::remote::RemoteConfig;
-pub(crate) use self::remote::Resource;
+pub(crate) use self::remote::{Remote, Resource};
 pub(crate) use self::s3::S3;
 pub use self::s3::{AddressCheck, Retry, S3Config};
 #[cfg(test)]
@@ -56,7 +56,7 @@ impl Target {
         Ok(match self {
             Self::Directory(root) => Box::new(directory::Directory { root: root.clone() }),
             Self::S3(config) => Box::new(S3::new(config)?),
-            Self::Remote(config) => Box::new(remote::Remote::new(config)?),
+            Self::Remote(config) => Box::new(Remote::new(config)?),
         })
     }
 }
@@ -167,6 +167,11 @@ pub(crate) trait Store: Send + Sync {
     /// The available space, if the store can tell.
     fn free_bytes(&self) -> Result<Option<u64>> {
         Ok(None)
+    }
+
+    /// For deltas, which only another site accepts.
+    fn as_remote(&self) -> Option<&Remote> {
+        None
     }
 
     /// For versions and object lock, which only S3 has.

@@ -4,6 +4,7 @@
 //!   GET            PATH/KIND                    a JSON list of [ID, size]
 //!   GET PUT DELETE PATH/KIND.ID                 a file
 //!   GET            PATH/KIND.ID.OFFSET.LENGTH   a part of a file
+//!   GET PUT        PATH/hashes, PATH/deltas     see the module `delta`
 //! ```
 //! Success is 200. A missing file is 204, so that a missing route cannot be mistaken for one.
 
@@ -95,11 +96,18 @@ pub(crate) enum Resource {
     File(Kind, Id),
     /// With the offset and the length.
     Range(Kind, Id, u64, u64),
+    Hashes,
+    Deltas,
 }
 
 impl Resource {
     /// Accepts only the canonical spelling.
     pub(crate) fn parse(name: &str) -> Option<Self> {
+        match name {
+            "hashes" => return Some(Self::Hashes),
+            "deltas" => return Some(Self::Deltas),
+            _ => {}
+        }
         let words = Vec::from_iter(name.splitn(5, '.'));
         let kind = SERVED.into_iter().find(|it| it.name() == words[0])?;
         let resource = match words[1..] {
@@ -118,6 +126,8 @@ impl Resource {
 
     pub(crate) fn name(self) -> String {
         match self {
+            Self::Hashes => "hashes".into(),
+            Self::Deltas => "deltas".into(),
             Self::Listing(kind) => kind.name().into(),
             Self::File(kind, id) => format!("{}.{}", kind.name(), id.to_hex()),
             Self::Range(kind, id, offset, length) => {
@@ -127,7 +137,7 @@ impl Resource {
     }
 }
 
-pub(super) struct Remote {
+pub(crate) struct Remote {
     config: RemoteConfig,
     origins: Vec<Url>,
     /// The position of the origin that answered last.
@@ -226,12 +236,20 @@ impl Remote {
         }
     }
 
-    fn get(&self, resource: Resource, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn put(&self, to: Resource, body: Bytes, bytes_max: u64) -> Result<Option<Vec<u8>>> {
+        self.send(Method::PUT, to, body, bytes_max, &|| Ok(()))
+    }
+
+    pub(crate) fn get(&self, resource: Resource, bytes_max: u64) -> Result<Option<Vec<u8>>> {
         self.send(Method::GET, resource, Bytes::new(), bytes_max, &|| Ok(()))
     }
 }
 
 impl Store for Remote {
+    fn as_remote(&self) -> Option<&Remote> {
+        Some(self)
+    }
+
     fn prepare(&self) -> Result<()> {
         Err(Error::Denied(
             "only the other site can create the repository".into(),

@@ -2,6 +2,7 @@
 
 mod cache;
 mod cloud;
+mod deltas;
 mod faults;
 mod figures;
 mod locks;

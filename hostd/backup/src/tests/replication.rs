@@ -29,7 +29,17 @@ fn config(listener: &TcpListener, like: S3Config) -> RemoteConfig {
     }
 }
 
+/// Answers a method, a name and a body, as [`RepositoryServer::handle`] does.
+type Handler = dyn Fn(&str, &str, Bytes) -> (u16, Vec<u8>) + Send + Sync;
+
 fn serve(repository: &Repository, limits: ServerLimits) -> RemoteConfig {
+    let server = RepositoryServer::new(repository.clone(), limits);
+    serve_with(Arc::new(move |method, name, body| {
+        server.handle(method, name, body)
+    }))
+}
+
+pub(super) fn serve_with(server: Arc<Handler>) -> RemoteConfig {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -44,19 +54,18 @@ fn serve(repository: &Repository, limits: ServerLimits) -> RemoteConfig {
         &listener,
         s3::config(String::new(), Some(identity.cert.der())),
     );
-    let server = Arc::new(RepositoryServer::new(repository.clone(), limits));
     thread::spawn(move || {
         for tcp in listener.incoming().flatten() {
             tcp.set_nodelay(true).unwrap();
             let stream = StreamOwned::new(ServerConnection::new(tls.clone()).unwrap(), tcp);
             let server = server.clone();
-            thread::spawn(move || answer(&server, stream));
+            thread::spawn(move || answer(&*server, stream));
         }
     });
     config
 }
 
-fn answer(server: &RepositoryServer, stream: impl Read + Write) -> io::Result<()> {
+fn answer(server: &Handler, stream: impl Read + Write) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     loop {
         let mut head = String::new();
@@ -70,7 +79,7 @@ fn answer(server: &RepositoryServer, stream: impl Read + Write) -> io::Result<()
             .find_map(|it| it.strip_prefix("content-length: "));
         let mut body = vec![0_u8; length.map_or(0, |it| it.parse().unwrap())];
         stream.read_exact(&mut body)?;
-        let (status, reply) = server.handle(method, rest.split(' ').next().unwrap(), body.into());
+        let (status, reply) = server(method, rest.split(' ').next().unwrap(), body.into());
         let head = format!(
             "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n",
             reply.len()
@@ -112,7 +121,7 @@ fn a_site_sends_only_what_the_repository_lacks() {
     assert!(matches!(back_up(&cut, &disk), Err(Error::Unreachable(_))));
     local.prune_before(started, &progress).unwrap();
     let second = back_up_changes(&remote, &disk, first.id, &[(MIB, 1)]);
-    assert_eq!(second.stats.stored_bytes / CHUNK_BYTES, 0);
+    assert!(second.stats.stored_bytes < 4096, "{:?}", second.stats);
     assert_restores(local, second.id, &disk);
 
     // The parent and a cached chunk are pruned.

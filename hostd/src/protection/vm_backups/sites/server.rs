@@ -129,7 +129,14 @@ impl SiteServer {
             false => &serving.peer_budget,
         };
         let (memory, data) = if method == Method::PUT {
-            receive(body, RepositoryServer::body_bytes_max(&name), budget).await?
+            let bytes_max = RepositoryServer::body_bytes_max(&name);
+            receive(
+                body,
+                bytes_max,
+                RepositoryServer::working_bytes(&name),
+                budget,
+            )
+            .await?
         } else {
             let bytes = RepositoryServer::reply_bytes_estimate(&name);
             (reserve(&budget.downloads, bytes).await?, Bytes::new())
@@ -263,6 +270,7 @@ impl SiteServer {
 async fn receive(
     mut body: Body,
     bytes_max: u64,
+    working_bytes: u64,
     budget: &Budget,
 ) -> Result<(Option<OwnedSemaphorePermit>, Bytes), ApiError> {
     // The HTTP server enforces the announced length.
@@ -274,7 +282,7 @@ async fn receive(
             "send a smaller file",
         ));
     };
-    let memory = reserve(&budget.uploads, length).await?;
+    let memory = reserve(&budget.uploads, length + working_bytes).await?;
     let mut data = Vec::with_capacity(length as usize);
     let cause = loop {
         match timeout(BODY_IDLE_TIMEOUT, body.frame()).await {
@@ -321,7 +329,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_upload_waits_for_memory_but_a_lock_does_not() {
         let budget = Budget::default();
-        let upload = |bytes: usize| receive(Body::from(vec![0_u8; bytes]), 10_000, &budget);
+        let upload = |bytes: usize| receive(Body::from(vec![0_u8; bytes]), 10_000, 0, &budget);
         let all = reserve(&budget.uploads, u64::MAX).await.unwrap();
         assert_eq!(upload(200).await.unwrap().1.len(), 200);
         assert_eq!(
