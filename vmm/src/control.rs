@@ -256,6 +256,8 @@ impl Operation {
                 | MoveStep::StartFlattened { files }
                 | MoveStep::StartRekeyed { files } => usize::from(*files),
                 MoveStep::Status | MoveStep::Commit | MoveStep::Abort => 0,
+                MoveStep::BeginScan(_) => 0,
+                MoveStep::EndScan(_) => 1,
             },
             Self::MergeDisk { step, .. } => usize::from(matches!(step, MergeStep::Start { .. })),
             Self::AddNic(nic) => nic.tap_fds.len() + nic.vhost_fds.len(),

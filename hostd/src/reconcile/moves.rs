@@ -26,6 +26,7 @@ use tracing::{debug, info, warn};
 use vmm::disk::moving::MoveStep;
 
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use crate::storage::driver::DriverError;
 use crate::storage::moves::{Leftover, MovePlan, Rekey};
 use crate::storage::pools::Pools;
 use crate::storage::transfer::{VmFiles, VmFilesPart, VolumeFiles};
@@ -118,6 +119,32 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
 
 fn superseded() -> Fault {
     fault("move_failed", "the move was interrupted", "repeat the move")
+}
+
+/// Tells a VM's process which parts of a block volume its next mirror can skip.
+pub(super) async fn scan_source(
+    launcher: &impl Launcher,
+    pools: &impl Pools,
+    vm: VmId,
+    volume: VolumeId,
+) {
+    let Some(scan) = pools.source_scan(volume) else {
+        return;
+    };
+    let number = uuid::Uuid::new_v4().as_u64_pair().1;
+    let ask = |step, files| launcher.move_disk(vm, volume, step, None, files);
+    let failed = |error: std::io::Error| Fault::from(DriverError::from(error));
+    let passed = async {
+        ask(MoveStep::BeginScan(number), Vec::new()).await?;
+        if let Some(ranges) = scan.finish().await.map_err(failed)? {
+            let file = vmm::disk::usage::encode(&ranges).map_err(failed)?;
+            ask(MoveStep::EndScan(number), vec![file]).await?;
+        }
+        Ok::<_, Fault>(())
+    };
+    if let Err(fault) = passed.await {
+        warn!(%volume, cause = fault.cause, "no allocation map; reading the whole volume");
+    }
 }
 
 pub(super) fn other_copy(code: &str) -> Fault {
@@ -382,6 +409,12 @@ impl<A: Agreed, L: Launcher, V: Volumes + Pools, I, N> MoveReconciler<A, L, V, I
         });
         // The process may still be mirroring for an earlier attempt.
         ask(MoveStep::Abort, None, Vec::new()).await?;
+        let scan = scan_source(&self.hands.launcher, &self.hands.volumes, vm, id);
+        tokio::pin!(scan);
+        while timeout(RETRY, &mut scan).await.is_err() && self.is_valid(id, moving) {}
+        if !self.is_valid(id, moving) {
+            return Err(superseded());
+        }
         let (chain, Percent(copied)) = self.copy(id, moving, plan).await?;
         let files = u8::try_from(chain.len()).unwrap_or(u8::MAX);
         let (start, key) = match rekey {

@@ -54,6 +54,14 @@ impl AllocationScan {
         tracing::warn!(%volume, cause, "no allocation map; reading the whole volume");
         Ok(None)
     }
+
+    /// [`Self::run`] for a caller that must not block. Dropping the future ends the wait.
+    pub async fn finish(self) -> io::Result<Option<Vec<Range<u64>>>> {
+        let (sender, _receiver) = tokio::sync::watch::channel(());
+        let mut check = move || sender.send(()).map_err(io::Error::other);
+        let scan = hostd_sys::tasks::spawn_blocking(move || self.run(&mut check));
+        scan.await.map_err(io::Error::other)?
+    }
 }
 
 /// The sorted, disjoint ranges that cover the parts of `ranges` below `size`.

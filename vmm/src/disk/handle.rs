@@ -31,6 +31,7 @@ use super::moving::Replica;
 use super::point_in_time::{Copier, Preserved};
 use super::qcow2::Format;
 use super::qcow2::cover::Cover;
+use super::usage::Usage;
 use super::{Access, Blocks, DiskBackend, DiskOp, Held, IoVec, OpenDiskError, Watermark};
 use crate::lease::Lease;
 
@@ -154,6 +155,8 @@ pub(super) struct Disk {
     /// `None` once the disk is detached.
     pub(super) chain: Option<Chain>,
     pub(super) dirty: Option<DirtyBitmap>,
+    /// What the next mirror has to copy.
+    pub(super) usage: Option<Usage>,
     pub(super) replica: Option<Replica>,
     pub(super) log: Option<ChangeLog>,
     /// The disk's part of an open point in time.
@@ -194,6 +197,16 @@ impl Disk {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
         }
         Ok(())
+    }
+
+    /// Records a guest's write before it is submitted.
+    pub(super) fn record_change(&mut self, range: Range<u64>) {
+        if let Some(usage) = &mut self.usage {
+            usage.blocks.mark(range.clone());
+        }
+        if let Some(log) = &mut self.log {
+            log.mark(range);
+        }
     }
 
     /// Completes every guest request in flight, on the replica as well.
@@ -349,6 +362,7 @@ impl PreparedOverlay {
             self.cover.put_on(backend);
             let frozen = std::mem::replace(&mut chain.top, (self.file, Format::Qcow2));
             chain.backing.insert(0, frozen);
+            disk.usage = None;
         }
     }
 }
@@ -405,9 +419,7 @@ impl DiskBackend for GuestDisk {
                     self.0.event.write(1)?;
                 }
             }
-            if let Some(log) = &mut disk.log {
-                log.mark(range);
-            }
+            disk.record_change(range);
         }
         let backend = disk.backend()?;
         if let Some(range) = held_range {
@@ -465,6 +477,7 @@ impl DiskBackend for GuestDisk {
         let mut disk = self.lock();
         disk.check_not_mirrored()?;
         disk.drain_bypasses();
+        disk.usage = None;
         disk.is_flushed = false;
         // A disk without a backend is released, and holds no lock.
         if disk.backend.is_some() && disk.chain()?.has_short_base(size)? {

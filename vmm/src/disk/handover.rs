@@ -78,6 +78,7 @@ impl DiskHandle {
 
     /// Closing a qcow2 image writes refcounts, which must happen under the lock.
     fn close(&self) -> io::Result<()> {
+        locked(&self.0.disk).usage = None;
         let disk = &mut *self.quiesce();
         disk.check_not_mirrored()?;
         if let Some(backend) = disk.backend.as_deref_mut().filter(|_| !disk.is_flushed) {

@@ -30,18 +30,22 @@ impl DiskHandle {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if the disk already has a tracker.
     pub fn track(&self) -> io::Result<Tracker> {
-        let size = {
+        let (mut at, size) = {
             let mut disk = self.quiesce();
             disk.check_not_mirrored()?;
-            disk.dirty = Some(DirtyBitmap::new(self.size()));
-            self.size()
+            let (size, usage) = (self.size(), disk.usage.take());
+            let (scanned, dirty) = match usage.filter(|it| it.awaited.is_none()) {
+                Some(usage) => (size, usage.blocks),
+                None => (0, DirtyBitmap::new(size)),
+            };
+            disk.dirty = Some(dirty);
+            (scanned, size)
         };
         let tracker = Tracker {
             disk: self.clone(),
             batch: Batch::default(),
             cursor: 0,
         };
-        let mut at = 0;
         while at < size {
             let mut disk = self.quiesce_leased()?;
             for _ in 0..SCAN_QUERIES {
@@ -83,7 +87,7 @@ impl DiskHandle {
         let disk = &mut *self.quiesce();
         disk.check_not_mirrored()?;
         // This write is not tracked.
-        disk.log = None;
+        (disk.log, disk.usage) = (None, None);
         let backend = disk.backend.as_deref_mut().ok_or_else(closed)?;
         let Extent::Data { bytes, .. } = extent else {
             return extents::zero(backend, offset, len);

@@ -66,6 +66,10 @@ pub enum MoveStep {
     Commit,
     /// Closes the new files. Does nothing if there is no move.
     Abort,
+    /// Optional, before a move or a migration; see [`super::usage`]. The number names the scan.
+    BeginScan(u64),
+    /// Passes the result of that scan, as one descriptor from [`super::usage::encode`].
+    EndScan(u64),
 }
 
 /// The progress of a move.

@@ -52,6 +52,15 @@ impl Work {
                 let copy = copy.map_err(Trouble::Move)?;
                 self.moves.insert(id.to_owned(), Moving { copy, files });
             }
+            (MoveStep::BeginScan(scan) | MoveStep::EndScan(scan), _) => {
+                let disk = self.maker.standstill.disks.get(id);
+                let disk = disk.ok_or(Trouble::NotFound)?;
+                let done = match files.into_iter().next() {
+                    None => disk.begin_scan(scan),
+                    Some(ranges) => disk.end_scan(scan, ranges.into()),
+                };
+                done.map_err(Trouble::Move)?;
+            }
             (MoveStep::Status, Some(moving)) => return Ok(Answer::DiskMove(moving.copy.status())),
             (MoveStep::Status, None) => return Err(Trouble::NotFound),
             (MoveStep::Commit, Some(moving)) => {

@@ -18,6 +18,7 @@ use crate::cluster::ciphers::Cipher;
 use crate::network::Links;
 use crate::peers::streams::Offer;
 use crate::peers::tunnel::{Tunnel, TunnelOptions};
+use crate::reconcile::moves::scan_source;
 use crate::storage::Images;
 use crate::storage::pools::Pools;
 use crate::storage::transfer::Transfers;
@@ -133,6 +134,10 @@ impl<L: Launcher + Migrator, V: Pools + Transfers, I: Images, N: Links> Worker<L
                 .read(|state| state.migration_is_prepared(self.vm, migration.to))
         })
         .await;
+        let (launcher, pools) = (&self.backends.launcher, &self.backends.volumes);
+        for volume in self.transfer_plan()?.mirrored() {
+            scan_source(launcher, pools, self.vm, volume).await;
+        }
         let offer = Offer::of_this_host(migration.bytes_per_second).await;
         let offer = offer.map_err(disconnected)?;
         let (files, other) = self.dial(migration, Some(offer), Cipher::Fastest).await?;

@@ -12,6 +12,7 @@
 //! only as many volumes and snapshots as the metadata can map when all are fully written.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,6 +38,7 @@ use crate::file::open_locked;
 use crate::locked;
 use crate::{CopyPlan, Progress};
 
+mod allocation;
 mod disk_changes;
 mod encryption;
 mod mirror;
@@ -62,6 +64,8 @@ pub(super) struct Lvm {
     disk_ids: Mutex<Vec<String>>,
     /// Held from checking the metadata budget until the change is made, and while disks change.
     admission: Mutex<()>,
+    /// Held during a scan. True if a metadata snapshot may be left, also by an earlier daemon.
+    has_metadata_snapshot: Mutex<bool>,
     /// Whether the last report showed a missing or failed disk.
     is_degraded: AtomicBool,
     /// When the mirror was last refreshed, and the pause before the next attempt.
@@ -90,6 +94,7 @@ struct Row {
     devices: String,
     sync_percent: String,
     vg_missing_pv_count: String,
+    thin_id: String,
 }
 
 impl Row {
@@ -167,6 +172,7 @@ impl Lvm {
             settings,
             owner,
             admission: Mutex::default(),
+            has_metadata_snapshot: Mutex::new(true),
             is_degraded: AtomicBool::default(),
             last_refresh: Mutex::default(),
             obstacle: Mutex::default(),
@@ -273,7 +279,8 @@ impl Lvm {
 
     fn rows(&self) -> Result<Vec<Row>> {
         let fields = "lv_name,lv_size,lv_metadata_size,chunk_size,data_percent,metadata_percent,\
-            lv_health_status,segtype,lv_attr,lv_tags,devices,sync_percent,vg_missing_pv_count";
+            lv_health_status,segtype,lv_attr,lv_tags,devices,sync_percent,vg_missing_pv_count,\
+            thin_id";
         let report = self.report("lv", &format!("-a -o {fields} {}", self.group))?;
         let rows: Vec<Row> = serde_json::from_value(report)?;
         self.is_degraded
@@ -458,6 +465,11 @@ impl Lvm {
 impl PoolDriver for Lvm {
     fn connect(&self, founded: bool) -> Result<()> {
         if founded && self.device("pool_tdata").is_some() {
+            if let Ok(mut is_left) = self.has_metadata_snapshot.try_lock()
+                && *is_left
+            {
+                *is_left = self.release_metadata_snapshot().is_err();
+            }
             // A pool that cannot be healed still works. If it is busy, the next probe tries again.
             if self.is_degraded.load(Ordering::Relaxed)
                 && let Ok(_admission) = self.admission.try_lock()
@@ -577,6 +589,10 @@ impl PoolDriver for Lvm {
 
     fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<()> {
         self.extend(&volume.to_string(), size_bytes)
+    }
+
+    fn allocated(&self, volume: VolumeId) -> Result<Option<Vec<Range<u64>>>> {
+        self.scan(&volume.to_string()).map(Some)
     }
 
     /// LVM reports the usage of active volumes only.

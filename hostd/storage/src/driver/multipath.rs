@@ -47,7 +47,7 @@ pub(super) fn map_name(group: &str, wwid: &str) -> String {
     format!("{}{}", prefix(group), digest(wwid))
 }
 
-fn dmsetup(arguments: &[&str]) -> Result<String> {
+pub(super) fn dmsetup(arguments: &[&str]) -> Result<String> {
     let mut command = engines::command("dmsetup")?;
     command.env("DM_DISABLE_UDEV", "1");
     program::execute(command, "dmsetup", arguments, QUICK).map(|(output, _)| output)

@@ -19,6 +19,7 @@ use super::block_pool::BlockPool;
 use super::device_layers::{create_written, device_layers, open_chain};
 use super::keys::CopyKeys;
 use super::pool::{Pool, Wait};
+use crate::allocation::AllocationScan;
 use crate::convert::{Converter, Job};
 use crate::driver::{self, Access, Object, PoolDriver};
 use crate::error::StorageError;
@@ -125,6 +126,15 @@ impl HostVolumes {
         let (volume, size_bytes) = (plan.volume, plan.size_bytes);
         let (target, converter) = (self.pool_of(volume)?, self.own.converter.clone());
         let is_across = self.is_across(&plan);
+        let scan = match &source {
+            Pool::Folder(_) => None,
+            Pool::Devices(pool) => Some(AllocationScan {
+                driver: pool.driver.clone(),
+                volume: scratch.as_ref().map_or(plan.of, |_| scratch_id(volume)),
+                // The open layers lock the source.
+                is_unchanged: Box::new(|| true),
+            }),
+        };
         let layers = Mutex::new(open_layers(source, plan, progress.clone()).await?);
         let created = target.call(volume, Wait::Indefinitely, move |driver| {
             let take_layers = || std::mem::take(&mut *locked(&layers));
@@ -134,7 +144,10 @@ impl HostVolumes {
                     delete_scratch_of(&*pool.driver, volume, is_across)
                 })
             };
-            if keys.differ() || device_layers(driver).is_some() {
+            let mut check = || crate::progress::report(&progress, 0);
+            let scanned = scan.as_ref().map(|it| it.run(&mut check));
+            let ranges = scanned.transpose()?.flatten();
+            if ranges.is_some() || keys.differ() || device_layers(driver).is_some() {
                 return create_written(
                     driver,
                     volume,
@@ -143,6 +156,7 @@ impl HostVolumes {
                     &|writer| {
                         let key = keys.source.clone();
                         let mut disk = read_layers(take_layers(), size_bytes, &converter, key)?;
+                        ranges.iter().for_each(|it| disk.set_allocated(it));
                         writer.copy(&mut disk, &|percent| {
                             crate::progress::report(&progress, percent)
                         })?;

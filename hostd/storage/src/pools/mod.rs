@@ -19,6 +19,7 @@ use hostd_sys::fault;
 use vmm::disk::watermarks::DeviceUse;
 
 use self::pool::{Pool, Wait};
+use crate::allocation::AllocationScan;
 use crate::file::FileVolumes;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
 use crate::keyring::Keyring;
@@ -73,6 +74,11 @@ pub trait Pools: Send + Sync + 'static {
     /// block: regular calls keep the checks running.
     fn vms_with_io(&self, _pool: PoolId) -> Vec<VmId> {
         Vec::new()
+    }
+
+    /// Prepares a scan of a block volume that is being moved or migrated.
+    fn source_scan(&self, _volume: VolumeId) -> Option<AllocationScan> {
+        None
     }
 
     /// This host's paths to a pool's storage, if its driver manages them.
@@ -368,6 +374,10 @@ macro_rules! on {
 use on;
 
 impl Pools for HostVolumes {
+    fn source_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
+        self.scan_of(volume, |it| it.pool)
+    }
+
     fn pools(&self) -> Vec<PoolId> {
         let blocks: Vec<_> = locked(&self.blocks).keys().copied().collect();
         self.shared().keys().copied().chain(blocks).collect()

@@ -155,9 +155,7 @@ impl Disk {
         };
         if let Some(range) = op.modified_range(buffers) {
             self.is_flushed = false;
-            if let Some(log) = &mut self.log {
-                log.mark(range);
-            }
+            self.record_change(range);
         }
         Some(location)
     }

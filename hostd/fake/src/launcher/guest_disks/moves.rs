@@ -20,7 +20,7 @@ impl Process {
         key: Option<Key>,
         files: Vec<File>,
     ) -> io::Result<Option<MoveStatus>> {
-        if step == MoveStep::Status {
+        if let MoveStep::Status | MoveStep::BeginScan(_) | MoveStep::EndScan(_) = step {
             return Ok(self.guest_disks.rekey.as_ref().map(|it| it.0.status()));
         }
         let rekey = self.guest_disks.rekey.take();

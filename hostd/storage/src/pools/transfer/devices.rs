@@ -8,6 +8,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
@@ -18,11 +19,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::files::CHUNK_BYTES;
 use super::wire::{DATA, END, FILE, Frames, invalid};
+use crate::allocation::union;
 use crate::convert::write_sparse;
 use crate::driver::{Access, DriverError, Object};
 use crate::file::blocking;
-use crate::pools::HostVolumes;
 use crate::pools::pool::Wait;
+use crate::pools::{HostVolumes, Pools};
 
 /// A volume in a pool that only the VM's host can access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,21 +48,23 @@ fn has_data(chunk: &[u8]) -> bool {
     blocks.any(|block| *block != ZEROES[..block.len()])
 }
 
-/// Sends all but the zeroes of a device, which reports no holes.
+/// Sends all but the zeroes in these ranges of a device.
 async fn send_data<S: AsyncWrite + Unpin>(
     frames: &mut Frames<S>,
     name: &str,
     source: File,
-    len: u64,
+    ranges: Vec<Range<u64>>,
 ) -> Result<(), Fault> {
     let (source, mut chunk) = (Arc::new(source), Vec::<u8>::new());
-    for offset in (0..len).step_by(CHUNK_BYTES as usize) {
-        let (source, count) = (Arc::clone(&source), CHUNK_BYTES.min(len - offset));
-        chunk.resize(count as usize, 0);
-        let read = move || source.read_exact_at(&mut chunk, offset).map(|()| chunk);
-        chunk = device_io(read).await?;
-        if has_data(&chunk) {
-            frames.write(name, (DATA, offset, count), &chunk).await?;
+    for Range { start, end } in ranges {
+        for offset in (start..end).step_by(CHUNK_BYTES as usize) {
+            let (source, count) = (Arc::clone(&source), CHUNK_BYTES.min(end - offset));
+            chunk.resize(count as usize, 0);
+            let read = move || source.read_exact_at(&mut chunk, offset).map(|()| chunk);
+            chunk = device_io(read).await?;
+            if has_data(&chunk) {
+                frames.write(name, (DATA, offset, count), &chunk).await?;
+            }
         }
     }
     Ok(())
@@ -115,7 +119,12 @@ impl HostVolumes {
         let (name, mut frames) = (volume.to_string(), Frames::new(to));
         frames.write(&name, (FILE, len, 0), &[]).await?;
         if let Some(source) = source {
-            send_data(&mut frames, &name, source, len).await?;
+            let scanned = match self.source_scan(volume) {
+                Some(scan) => scan.finish().await.map_err(DriverError::from)?,
+                None => None,
+            };
+            let ranges = union(scanned.unwrap_or_else(|| Vec::from_iter(Some(0..len))), len);
+            send_data(&mut frames, &name, source, ranges).await?;
         }
         frames.write(&name, (END, 0, 0), &[]).await?;
         frames.finish().await
@@ -193,7 +202,12 @@ mod tests {
         source.write_all_at(&content, 0).unwrap();
         let mut stream = Vec::<u8>::new();
         let mut frames = Frames::new(&mut stream);
-        send_data(&mut frames, "disk", source, len).await.unwrap();
+        // Data outside the ranges is not read.
+        source.write_all_at(&[9], 2 << 20).unwrap();
+        let ranges = vec![0..2 << 20, 3 << 20..len];
+        send_data(&mut frames, "disk", source, ranges)
+            .await
+            .unwrap();
         frames.write("disk", (END, 0, 0), &[]).await.unwrap();
         assert!(frames.finish().await.unwrap() < 2 << 20);
 
