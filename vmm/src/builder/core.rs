@@ -52,8 +52,9 @@ impl Core {
         for (ram, nodes) in plan.ram_places() {
             place::near(&memory, ram, nodes)?;
         }
-        if plan.config.huge_pages.is_some() {
-            place::fill(&memory)?;
+        // An incoming migration does this later, when it can report the progress.
+        if plan.config.huge_pages.is_some() && plan.config.incoming.is_none() {
+            place::fill_in_steps(&memory, plan.config.vcpus.into()).try_for_each(|step| step)?;
         }
         // KVM takes some ten milliseconds to make a virtual machine and its memory slots, and mostly waits. The kernel is read in that time.
         let (made, entry) = thread::scope(|scope| {

@@ -30,6 +30,14 @@ impl DiskHandle {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if the disk already has a tracker.
     pub fn track(&self) -> io::Result<Tracker> {
+        self.track_with(&mut || Ok(()))
+    }
+
+    /// Calls `advanced` between the steps of the scan, which ends at its first error.
+    pub(crate) fn track_with(
+        &self,
+        advanced: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<Tracker> {
         let (mut at, size) = {
             let mut disk = self.quiesce();
             disk.check_not_mirrored()?;
@@ -47,6 +55,7 @@ impl DiskHandle {
             cursor: 0,
         };
         while at < size {
+            advanced()?;
             let mut disk = self.quiesce_leased()?;
             for _ in 0..SCAN_QUERIES {
                 let (allocation, len) = disk.backend()?.allocation(at, size - at)?;

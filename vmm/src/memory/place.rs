@@ -7,12 +7,15 @@ use rustix::mm::Advice;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::{GuestMemory, MemoryError, file};
+use crate::crew::Crew;
 use crate::machine::RamRange;
 
 /// Pages come from these nodes as long as they have some (linux/mempolicy.h, since 5.15).
 const MPOL_PREFERRED_MANY: usize = 5;
 /// What a file on hugetlbfs tells as its file system's kind (linux/magic.h).
 const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
+/// What one thread allocates at a time: a multiple of every page size.
+const FILL_BYTES: usize = 1 << 30;
 
 /// Has the pages of these ranges come from these NUMA nodes of the host, by number below 1024, as long as they have some; from any if there
 /// are none. For all processes that have this memory, and for pages that are not there yet.
@@ -61,18 +64,34 @@ pub fn near(memory: &GuestMemory, ranges: &[RamRange], nodes: &[u16]) -> Result<
 /// # Errors
 /// The host has not as many.
 pub fn fill(memory: &GuestMemory) -> Result<(), MemoryError> {
-    for region in memory.iter() {
-        let size = region.len() as usize;
-        // SAFETY: the region is a live mapping, and what is in it stays.
-        let filled = unsafe {
-            rustix::mm::madvise(region.as_ptr().cast(), size, Advice::LinuxPopulateWrite)
-        };
-        filled.map_err(|errno| MemoryError::HugePages {
-            mib: memory.iter().map(|region| region.len()).sum::<u64>() >> 20,
-            source: errno.into(),
-        })?;
-    }
-    Ok(())
+    fill_in_steps(memory, 1).try_for_each(|step| step)
+}
+
+/// Like [`fill`], on several threads, because the kernel has to zero every page.
+pub(crate) fn fill_in_steps(
+    memory: &GuestMemory,
+    threads: usize,
+) -> impl Iterator<Item = Result<(), MemoryError>> {
+    let mib = memory.iter().map(|region| region.len()).sum::<u64>() >> 20;
+    let mut parts = memory.iter().flat_map(|region| {
+        let (start, size) = (region.as_ptr() as usize, region.len() as usize);
+        let offsets = (0..size).step_by(FILL_BYTES);
+        offsets.map(move |at| (start + at, FILL_BYTES.min(size - at)))
+    });
+    // Without helpers, the calling thread does all the work.
+    let crew = Crew::new("huge-pages", threads.saturating_sub(1)).unwrap_or_default();
+    std::iter::from_fn(move || {
+        let step = Vec::from_iter(parts.by_ref().take(threads.clamp(1, 16)));
+        let results = crew.map(step, |(start, size)| {
+            // SAFETY: the part is within a live mapping, and the advice changes no content.
+            unsafe { rustix::mm::madvise(start as *mut _, size, Advice::LinuxPopulateWrite) }
+        });
+        let filled = results
+            .into_iter()
+            .reduce(Result::and)?
+            .map_err(io::Error::from);
+        Some(filled.map_err(|source| MemoryError::HugePages { mib, source }))
+    })
 }
 
 /// Whether it consists of huge pages.

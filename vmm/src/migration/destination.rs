@@ -23,6 +23,7 @@ use crate::config::NicConfig;
 use crate::crew::Crew;
 use crate::event_loop::Wake;
 use crate::fds;
+use crate::memory::place;
 use crate::report::chain;
 use crate::save::live::VcpuCrew;
 use crate::seccomp::{self, ThreadKind};
@@ -225,6 +226,15 @@ impl Destination {
         control: &mut Stream<Socket>,
     ) -> Result<(Kept, Arrived), MigrationError> {
         self.check(&hello)?;
+        let ram = &self.machine.parts.memories[0];
+        if place::is_huge(ram).map_err(host("examine guest memory"))? {
+            for step in place::fill_in_steps(ram, hello.vcpus) {
+                step.map_err(|error| host("allocate guest memory")(std::io::Error::other(error)))?;
+                if hello.has(protocol::PROGRESS) {
+                    control.send_message(&Message::Preparing)?;
+                }
+            }
+        }
         hello.wiring.prepare(&self.machine)?;
         let Migratable {
             parts,

@@ -16,8 +16,10 @@ pub const CPUS: &str = "cpus";
 pub const TRAFFIC: &str = "traffic";
 /// Feature: a page that is sent again can be a delta.
 pub const DELTAS: &str = "deltas";
+/// Feature: `Preparing` messages may precede the answer to `Hello`.
+pub const PROGRESS: &str = "progress";
 /// The features that this VMM accepts.
-pub const FEATURES: &[&str] = &[CPUS, TRAFFIC, DELTAS];
+pub const FEATURES: &[&str] = &[CPUS, TRAFFIC, DELTAS, PROGRESS];
 
 /// The first frame: everything that the destination needs to build the machine.
 #[derive(Serialize, Deserialize)]
@@ -77,6 +79,8 @@ pub struct DiskInfo {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Message {
+    /// From the destination: it has allocated more of the guest's huge pages.
+    Preparing,
     /// From the destination: the machine is built.
     Ready,
     /// Like `Ready`, with those of the offered features that both sides now use.

@@ -31,6 +31,8 @@ use crate::save::{Plugged, SaveError};
 const PAUSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the destination's reason after a stream has closed.
 const REASON_TIMEOUT: Duration = Duration::from_millis(200);
+/// Shows the destination that preparation advances. Every release accepts this payload.
+const NO_PAGES: &[u8] = &[0; 4];
 
 /// A migration being sent, as the event loop sees it.
 pub struct Outgoing {
@@ -139,6 +141,7 @@ impl Source {
     fn run(mut self, plugged: Plugged) {
         let sent = guarded(|| {
             self.connect(plugged)?;
+            self.await_saved_memory()?;
             self.precopy()?;
             self.switch_over()
         });
@@ -171,12 +174,12 @@ impl Source {
 
     fn connect(&mut self, plugged: Plugged) -> Result<(), MigrationError> {
         let parts = &self.machine.parts;
-        parts.arrived().map_err(SaveError::from)?;
         let (storage, disks) = Storage::of_source(&self.machine, &self.config.mirror)?;
         self.storage = storage;
         self.vcpu_crew = VcpuCrew::new(parts).map_err(host("start a migration thread"))?;
         let forwarder = Forwarder::new(&self.machine.nics, &self.machine.metrics);
         let mut features = vec![protocol::CPUS.to_owned(), protocol::DELTAS.to_owned()];
+        features.push(protocol::PROGRESS.to_owned());
         features.extend(forwarder.has_nics().then(|| protocol::TRAFFIC.to_owned()));
         let hello = Hello {
             features,
@@ -190,7 +193,11 @@ impl Source {
         };
         self.control
             .send(Kind::Hello, &serde_json::to_vec(&hello)?)?;
-        self.features = match self.control.receive_message()? {
+        let mut answer = Message::Preparing;
+        while answer == Message::Preparing {
+            answer = self.control.receive_message()?;
+        }
+        self.features = match answer {
             Message::Ready => Vec::new(),
             Message::Accepted { features } if features.iter().all(|it| hello.has(it)) => features,
             _ => return Err(MigrationError::Damaged("unexpected message")),
@@ -203,6 +210,19 @@ impl Source {
         self.mailbox.link.set_limit(self.config.bytes_per_second);
         // Measures the round trip of the idle link.
         self.sync(false)
+    }
+
+    /// A resumed guest may still be loading its memory.
+    fn await_saved_memory(&mut self) -> Result<(), MigrationError> {
+        let (parts, mut reported) = (&self.machine.parts, None);
+        let wait = || parts.arrival.wait_briefly(&parts.given_up);
+        while let Some(left) = wait().map_err(SaveError::from)? {
+            self.mailbox.link.check()?;
+            if reported.replace(left) != Some(left) {
+                self.control.send(Kind::Pages, NO_PAGES)?;
+            }
+        }
+        Ok(())
     }
 
     /// Copies in rounds while the guest runs, until the rest is small enough for the pause.
@@ -251,8 +271,10 @@ impl Source {
     fn mirror_disks(&mut self) -> Result<(), MigrationError> {
         for disk in &self.storage.mirrored {
             self.enter(SendPhase::Disks);
-            self.disk_trackers
-                .push(disk.handle.track().map_err(disk.failed("track"))?);
+            let mut advanced = || self.control.send(Kind::Pages, NO_PAGES);
+            let tracker = (disk.handle).track_with(&mut || advanced().map_err(io::Error::other));
+            let tracker = tracker.map_err(disk.failed("track"))?;
+            self.disk_trackers.push(tracker);
         }
         let ram: u64 = self
             .machine

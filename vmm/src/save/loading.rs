@@ -102,18 +102,22 @@ impl Arrival {
     /// # Errors
     /// It will never be, or nobody waits any more.
     pub fn wait(&self, given_up: &AtomicBool) -> Result<(), LostError> {
+        while self.wait_briefly(given_up)?.is_some() {}
+        Ok(())
+    }
+
+    /// One step of [`Self::wait`]. Returns the unread bytes, or `None` once all are loaded.
+    pub(crate) fn wait_briefly(&self, given_up: &AtomicBool) -> Result<Option<u64>, LostError> {
         let mut state = self.lock();
-        loop {
-            match *state {
-                State::There => return Ok(()),
-                State::Coming | State::Wanted if !given_up.load(Ordering::Relaxed) => {
-                    *state = State::Wanted;
-                }
-                State::Coming | State::Wanted | State::Lost => return Err(LostError),
+        match *state {
+            State::There => return Ok(None),
+            State::Coming | State::Wanted if !given_up.load(Ordering::Relaxed) => {
+                *state = State::Wanted;
             }
-            let waited = self.state.1.wait_timeout(state, LOOK_EVERY);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            State::Coming | State::Wanted | State::Lost => return Err(LostError),
         }
+        drop(self.state.1.wait_timeout(state, LOOK_EVERY));
+        Ok(Some(self.left.get()))
     }
 }
 

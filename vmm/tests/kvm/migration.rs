@@ -9,6 +9,7 @@ mod ncq;
 mod nested;
 mod pause;
 mod platform;
+mod preparation;
 mod pvscsi;
 mod swap;
 mod traffic;

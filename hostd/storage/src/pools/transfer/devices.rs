@@ -17,10 +17,9 @@ use hostd_state::Fault;
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::files::CHUNK_BYTES;
+use super::files::{CHUNK_BYTES, WriteBehind};
 use super::wire::{DATA, END, FILE, Frames, invalid};
 use crate::allocation::union;
-use crate::convert::write_sparse;
 use crate::driver::{Access, DriverError, Object};
 use crate::file::blocking;
 use crate::pools::pool::Wait;
@@ -78,6 +77,7 @@ async fn receive_data<S: AsyncRead + Unpin>(
     data_end: u64,
 ) -> Result<(), Fault> {
     let (target, mut chunk) = (Arc::new(target), Vec::<u8>::new());
+    let behind = Arc::new(WriteBehind::default());
     loop {
         let (offset, count) = match frames.read(name, &mut chunk).await? {
             (END, ..) => break,
@@ -87,8 +87,8 @@ async fn receive_data<S: AsyncRead + Unpin>(
         if offset.checked_add(count).is_none_or(|end| end > data_end) {
             return Err(invalid(name, "block out of bounds"));
         }
-        let target = Arc::clone(&target);
-        chunk = device_io(move || write_sparse(&target, offset, &chunk).map(|()| chunk)).await?;
+        let (target, behind) = (Arc::clone(&target), Arc::clone(&behind));
+        chunk = device_io(move || behind.write(&target, offset, &chunk).map(|()| chunk)).await?;
     }
     device_io(move || target.sync_all()).await
 }

@@ -4,6 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::ids::{ImageId, VmId};
 use api::units::Millis;
@@ -21,6 +22,20 @@ use crate::vm_state::presence_maps;
 
 /// The most data that is read at once.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
+
+/// Syncs after each GiB, so that the final sync, which a migration awaits with a timeout, is short.
+#[derive(Default)]
+pub(super) struct WriteBehind(AtomicU64);
+
+impl WriteBehind {
+    pub(super) fn write(&self, file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.0.fetch_add(bytes.len() as u64, Ordering::Relaxed) >= 1 << 30 {
+            self.0.store(0, Ordering::Relaxed);
+            file.sync_data()?;
+        }
+        write_sparse(file, offset, bytes)
+    }
+}
 
 /// A file to copy. Two pools list the same entries in the same order.
 #[derive(Debug, Clone)]
@@ -146,6 +161,7 @@ impl Reader {
 /// A new file, which gets its name when it is complete and is removed otherwise.
 pub(crate) struct Writer {
     file: File,
+    behind: WriteBehind,
     temporary: Temporary,
     path: PathBuf,
 }
@@ -161,7 +177,8 @@ impl Drop for Temporary {
 
 impl Writer {
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        write_sparse(&self.file, offset, bytes).map_err(at("write", &self.path))
+        let written = self.behind.write(&self.file, offset, bytes);
+        written.map_err(at("write", &self.path))
     }
 
     pub(crate) fn finish(self) -> Result<(), StorageError> {
@@ -263,6 +280,7 @@ impl FileVolumes {
         created.map_err(at("create", &path))?;
         Ok(Writer {
             file,
+            behind: WriteBehind::default(),
             temporary,
             path,
         })
@@ -312,5 +330,14 @@ mod tests {
         files.remove_vm_files(vm).unwrap();
         let mut left = fs::read_dir(files.firmware.folder()).unwrap();
         assert!(left.any(|it| fs::read(it.unwrap().path()).is_ok_and(|it| it == b"original")));
+    }
+
+    #[test]
+    fn a_long_copy_is_synced_before_its_end() {
+        // Syncing this device fails, which shows the attempt.
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        let behind = WriteBehind(AtomicU64::new((1 << 30) - 1));
+        let synced = [(); 3].map(|()| behind.write(&file, 0, &[1]).is_err());
+        assert_eq!(synced, [false, true, false]);
     }
 }
