@@ -23,6 +23,7 @@ use crate::machine::RamRange;
 pub mod holds;
 mod kvm_log;
 pub mod place;
+pub(crate) mod residency;
 pub(crate) mod userfault;
 
 /// The guest's RAM as this process sees it, which marks what it writes for [`crate::dirty`]. Shared as `Arc<GuestMemory>`.
@@ -77,7 +78,7 @@ pub enum MemoryError {
 }
 
 /// Ranges begin at multiples of this in the file, so that its huge pages are the guest's.
-const HUGE_PAGE: u64 = 2 << 20;
+pub(crate) const HUGE_PAGE: u64 = 2 << 20;
 
 /// Creates RAM for `ranges` in one sealed memfd and maps it. No page is touched yet.
 ///

@@ -3,23 +3,22 @@
 //! Memory is read through its file, which allocates no pages for holes, into a buffer that fits the
 //! processor's cache. The checksum therefore covers a stable copy while the guest keeps writing.
 //! Only short runs of later rounds are read from the mapping, which saves a system call each.
-#![allow(unsafe_code)] // UNSAFETY: advice on the mapping of guest memory, and `cachestat`, which rustix lacks.
+#![allow(unsafe_code)] // UNSAFETY: advice on the mapping of guest memory.
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex};
 
 use rustix::mm::{Advice, madvise};
-use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
 use super::delta::{self, Change, PageCache};
 use super::error::host;
 use super::frame::{Kind, Stream, Transport};
 use super::{MigrationError, locked};
 use crate::memory::GuestMemory;
+use crate::memory::residency::is_hole;
 use crate::save::memory::{PAGE, look_into, runs};
-use crate::seccomp::SYS_CACHESTAT;
 
 /// The most page data in a frame, and the longest range.
 const DATA_BYTES: usize = 256 << 10;
@@ -178,35 +177,6 @@ impl Packer {
 fn read(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), MigrationError> {
     let read = look_into(memory, address, bytes).map_err(io::Error::other);
     read.map_err(host("read guest memory"))
-}
-
-/// Whether a range certainly has no page, in memory or in swap. False where the kernel cannot say:
-/// before Linux 6.5, and for hugetlbfs. Unlike `SEEK_DATA`, `cachestat(2)` also counts a huge page
-/// that is still being assembled.
-fn is_hole(memory: &GuestMemory, span: &Range<u64>) -> bool {
-    count_pages(memory, span).is_some_and(|(resident, swapped)| resident == 0 && swapped == 0)
-}
-
-/// The resident and the swapped pages in a range of whole huge pages. A page that swap has lost
-/// still counts as swapped, so it is read, which fails.
-pub(super) fn count_pages(memory: &GuestMemory, span: &Range<u64>) -> Option<(u64, u64)> {
-    let (region, offset) = memory.to_region_addr(GuestAddress(span.start))?;
-    let place = region.file_offset()?;
-    let (fd, range) = (
-        place.file().as_raw_fd(),
-        [place.start() + offset.0, span.end - span.start],
-    );
-    // Counts are unreliable for part of a huge page that is being split or assembled.
-    if !(range[0] | range[1]).is_multiple_of(HUGE_PAGE) {
-        return None;
-    }
-    let mut counts = [u64::MAX; 5];
-    // SAFETY: the kernel reads `struct cachestat_range` and writes `struct cachestat`, which are two
-    // and five 64-bit numbers. Both arrays outlive the call.
-    let result =
-        unsafe { libc::syscall(SYS_CACHESTAT, fd, range.as_ptr(), counts.as_mut_ptr(), 0) };
-    let [cached, _dirty, _writeback, evicted, _recently_evicted] = counts;
-    (result == 0).then_some((cached, evicted))
 }
 
 fn read_mapped(memory: &GuestMemory, address: u64, bytes: &mut [u8]) -> Result<(), MigrationError> {

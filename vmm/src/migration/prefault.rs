@@ -17,7 +17,8 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
 use super::locked;
-use super::pages::{HUGE_PAGE, count_pages};
+use super::pages::HUGE_PAGE;
+use crate::memory::residency::count_pages;
 use crate::memory::{self, GuestMemory};
 use crate::metrics::{Counter, Registry};
 use crate::save::Parts;

@@ -19,7 +19,8 @@ use super::memory::{self, CHUNK, PAGE, SaveMemoryError};
 use crate::arch::x86_64::vcpu_state::Registers;
 use crate::event_loop::{EventLoop, Interest, Token};
 use crate::machine::RamRange;
-use crate::memory::GuestMemory;
+use crate::memory::residency::is_hole;
+use crate::memory::{GuestMemory, HUGE_PAGE};
 use kvm_bindings::{kvm_dtable, kvm_segment};
 
 /// A reader that takes nothing for so long is gone.
@@ -106,6 +107,11 @@ fn used(memory: &GuestMemory, range: RamRange) -> Result<u64, SaveMemoryError> {
     let mut chunk = vec![0; CHUNK];
     let mut end = range.size;
     while end > 0 {
+        let start = end.saturating_sub(HUGE_PAGE);
+        if is_hole(memory, &(range.start + start..range.start + end)) {
+            end = start;
+            continue;
+        }
         let bytes = &mut chunk[..end.min(CHUNK as u64) as usize];
         end -= bytes.len() as u64;
         memory::look_into(memory, range.start + end, bytes)?;

@@ -18,7 +18,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use vm_memory::{Bytes, GuestAddress};
 
@@ -37,6 +37,8 @@ const STACK_BYTES: usize = 256 << 10;
 /// Who has waited for a page probably waits for another one soon. What nobody has asked for comes after this, and costs the guest nothing where the
 /// host has few CPUs.
 const QUIET: Duration = Duration::from_millis(20);
+/// After this time the rest is loaded without pauses, or a busy guest could delay it for hours.
+const QUIET_DURING: Duration = Duration::from_secs(1);
 /// How often somebody who waits for all of it looks whether the machine ends.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const FAULTS: Token = Token::Part(0);
@@ -236,7 +238,7 @@ impl Loader {
     /// Until all of it is there, or the machine has ended.
     fn load(&mut self, mut events: EventLoop) -> Result<(), FormatError> {
         let mut buffer = [0; PIECE];
-        let mut patience = QUIET;
+        let (mut patience, started) = (QUIET, Instant::now());
         loop {
             while let Some(address) = self.faults.next()? {
                 self.arrival.waits.count();
@@ -249,7 +251,7 @@ impl Loader {
                 self.arrival.set(State::There);
                 return Ok(());
             };
-            if *self.arrival.lock() == State::Wanted {
+            if started.elapsed() > QUIET_DURING || *self.arrival.lock() == State::Wanted {
                 patience = Duration::ZERO;
             }
             let ready = events.wait(Some(patience))?;
@@ -300,7 +302,6 @@ impl Loader {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::AtomicU64;
-    use std::time::Instant;
 
     use super::*;
     use crate::dirty::Pages;

@@ -8,9 +8,8 @@
 //! Memory is read from the file that it is, which makes no pages of holes and no entries in page tables, piece by piece into a buffer that fits the
 //! processor's cache, where it is searched for zeroes, summed up and handed to the kernel; so it comes from memory once.
 //!
-//! **Nobody asks that file where its holes are** (`SEEK_DATA`), though it would save the reading of what was never touched. While Linux puts small pages
-//! together to a huge one, which it does by itself and at any time, it says that there is a hole (seen with Debian's 6.1.176): two MiB of a
-//! guest that runs would come back as zeroes. A read waits until that is over.
+//! Holes are found with `cachestat`, never with `SEEK_DATA`, which reports a hole while Linux
+//! assembles a huge page.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,7 +24,8 @@ use super::format::{FormatError, Kind, RECORD_MAX, Writer};
 use crate::crypt::Key;
 use crate::dirty::Pages;
 use crate::machine::RamRange;
-use crate::memory::GuestMemory;
+use crate::memory::residency::is_hole;
+use crate::memory::{GuestMemory, HUGE_PAGE};
 use crate::metrics::Counter;
 
 /// Memory is read in such pieces to be saved.
@@ -34,7 +34,6 @@ pub(crate) const PAGE: usize = 4096;
 /// And from a file in these: a guest that waits for one page gets those around it, too.
 pub const PIECE: usize = 64 << 10;
 const PIECE_PAGES: usize = PIECE / PAGE;
-const HUGE_PAGE: u64 = 2 << 20;
 const RANGES_MAX: u64 = 16 << 10;
 /// Before the checksums in a record: which memory, and its place in the file.
 const HEAD_BYTES: usize = 12;
@@ -119,7 +118,13 @@ impl Image {
                 if given_up.load(Ordering::Relaxed) {
                     return Err(SaveMemoryError::GivenUp);
                 }
-                let bytes = &mut chunk[..(run.end - at).min(CHUNK as u64) as usize];
+                if at + HUGE_PAGE <= run.end && is_hole(memory, &(at..at + HUGE_PAGE)) {
+                    self.forget(at, HUGE_PAGE as usize);
+                    at += HUGE_PAGE;
+                    continue;
+                }
+                let end = run.end.min((at + 1).next_multiple_of(CHUNK as u64));
+                let bytes = &mut chunk[..(end - at) as usize];
                 file.read_exact_at(bytes, offset + (at - run.start))?;
                 self.forget(at, bytes.len());
                 for run in Vec::from_iter(runs(bytes)) {
@@ -513,5 +518,26 @@ mod tests {
         for piece in [beyond, u64::MAX, 1 << 48] {
             assert!(!fits(piece), "{piece}");
         }
+    }
+
+    #[test]
+    fn holes_are_not_read_and_replace_what_an_earlier_round_saved() {
+        let (from, file) = (memory(), tempfile::tempfile().unwrap());
+        if !is_hole(&from, &(0..HUGE_PAGE)) {
+            return eprintln!("SKIP: this kernel lacks cachestat");
+        }
+        let bytes_read = || -> u64 {
+            let text = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+            text.split_whitespace().nth(1).unwrap().parse().unwrap()
+        };
+        let (keep, written) = (AtomicBool::new(false), Counter::default());
+        let (mut image, pages, before) = (Image::at(PLACE), Pages::all(&from), bytes_read());
+        from.write_slice(&[7], GuestAddress(0)).unwrap();
+        image.write(&from, &pages, &file, &keep, &written).unwrap();
+        assert_eq!(told(&image).next(), Some(0));
+        crate::memory::give_back(&from, GuestAddress(0), HUGE_PAGE).unwrap();
+        image.write(&from, &pages, &file, &keep, &written).unwrap();
+        assert_eq!(told(&image).next(), None);
+        assert!(bytes_read() - before < 2 * HUGE_PAGE);
     }
 }
