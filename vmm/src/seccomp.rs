@@ -468,6 +468,7 @@ const RESTORE: &[Call] = &[(
 
 /// Waits for those who wait, reads the file, shows them their pages.
 const LOADER: &[Call] = &[
+    (SYS_CACHESTAT, Always),
     (libc::SYS_epoll_wait, Always),
     (libc::SYS_epoll_pwait, Always),
     (libc::SYS_pread64, Always),

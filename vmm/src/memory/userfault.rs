@@ -7,18 +7,17 @@
 //! ```
 //! Faults are told for pages that are not there, and for those that are and have not been shown (`UFFDIO_REGISTER_MODE_MINOR`). So nobody sees
 //! a page before it is filled, although Linux makes huge pages, and with them small ones that nobody has asked for, by itself.
-#![allow(unsafe_code)] // UNSAFETY: ioctls of userfaultfd, and page table entries that are dropped, cannot be checked by the compiler.
+#![allow(unsafe_code)] // UNSAFETY: ioctls of userfaultfd, and advice on mappings, cannot be checked by the compiler.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use rustix::mm::Advice;
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 use vmm_sys_util::ioctl::{ioctl_with_mut_ref, ioctl_with_ref, ioctl_with_val};
 use vmm_sys_util::{ioctl_io_nr, ioctl_ior_nr, ioctl_iowr_nr};
 
-use super::GuestMemory;
+use super::{GuestMemory, HUGE_PAGE};
 use crate::machine::RamRange;
 
 const TYPE: u32 = 0xaa;
@@ -154,12 +153,7 @@ impl Faults {
     /// # Errors
     /// The kernel did not.
     pub fn show(&self, address: u64, length: u64) -> io::Result<()> {
-        let mut regions = self.regions.iter();
-        let place = regions.find_map(|(start, at, len)| {
-            let offset = address.checked_sub(*at).filter(|offset| offset < len)?;
-            Some(start + offset)
-        });
-        let mut start = place.ok_or(io::ErrorKind::InvalidInput)?;
+        let mut start = self.place(address).ok_or(io::ErrorKind::InvalidInput)?;
         let end = start + length;
         while start < end {
             let len = end - start;
@@ -189,6 +183,21 @@ impl Faults {
         Ok(())
     }
 
+    fn place(&self, address: u64) -> Option<u64> {
+        self.regions.iter().find_map(|(start, at, len)| {
+            let offset = address.checked_sub(*at).filter(|offset| offset < len)?;
+            Some(start + offset)
+        })
+    }
+
+    /// After [`Self::end`], maps a huge page whole again. If that fails, khugepaged does it later.
+    pub fn collapse(&self, address: u64) {
+        if let Some(start) = self.place(address) {
+            // SAFETY: the advice changes no content of any mapping.
+            unsafe { libc::madvise(start as *mut _, HUGE_PAGE as usize, libc::MADV_COLLAPSE) };
+        }
+    }
+
     /// Whoever waits for them looks again.
     fn wake(&self, range: Range) -> io::Result<()> {
         // SAFETY: the request reads a struct of this kind, which outlives the call.
@@ -205,9 +214,6 @@ impl Faults {
             let range = Range { start, len };
             // SAFETY: the request reads a struct of this kind, which outlives the call.
             check(unsafe { ioctl_with_ref(&self.file, UFFDIO_UNREGISTER(), &range) })?;
-            // They were shown one by one. Where they are in huge ones they are found again as those.
-            // SAFETY: a shared mapping of a file keeps what is in it; only its page table entries go.
-            unsafe { rustix::mm::madvise(start as *mut _, len as usize, Advice::LinuxDontNeed) }?;
         }
         Ok(())
     }

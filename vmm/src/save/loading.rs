@@ -26,8 +26,9 @@ use super::format::FormatError;
 use super::memory::{Image, PAGE, PIECE};
 use crate::control::ExitReason;
 use crate::event_loop::{EventLoop, Interest, Token, Wake};
+use crate::memory::residency::count_pages;
 use crate::memory::userfault::Faults;
-use crate::memory::{self, GuestMemory};
+use crate::memory::{self, GuestMemory, HUGE_PAGE};
 use crate::metrics::{Counter, Registry};
 use crate::report::chain;
 use crate::seccomp::{self, ThreadKind};
@@ -238,6 +239,7 @@ impl Loader {
     /// Until all of it is there, or the machine has ended.
     fn load(&mut self, mut events: EventLoop) -> Result<(), FormatError> {
         let mut buffer = [0; PIECE];
+        let ranges = self.image.ranges();
         let (mut patience, started) = (QUIET, Instant::now());
         loop {
             while let Some(address) = self.faults.next()? {
@@ -249,7 +251,7 @@ impl Loader {
             let Some(next) = self.image.next() else {
                 self.faults.end()?;
                 self.arrival.set(State::There);
-                return Ok(());
+                break;
             };
             if started.elapsed() > QUIET_DURING || *self.arrival.lock() == State::Wanted {
                 patience = Duration::ZERO;
@@ -263,6 +265,20 @@ impl Loader {
                 patience = Duration::ZERO;
             }
         }
+        // Linux keeps the page tables of pages that were shown one by one.
+        let ranges = ranges.iter().map(|it| it.start..it.start + it.size);
+        for start in ranges.flat_map(|it| it.step_by(HUGE_PAGE as usize)) {
+            let ready = events.wait(Some(Duration::ZERO))?;
+            if ready.iter().any(|ready| ready.token == STOP) {
+                break;
+            }
+            // Ballooned and tiered memory stays where it is.
+            let counts = count_pages(&self.behind, &(start..start + HUGE_PAGE));
+            if counts == Some((HUGE_PAGE / PAGE as u64, 0)) {
+                self.faults.collapse(start);
+            }
+        }
+        Ok(())
     }
 
     /// Somebody waits for the page at this address.

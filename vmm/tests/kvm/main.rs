@@ -22,6 +22,7 @@ mod folder;
 mod generations;
 mod growth;
 mod hotplug;
+mod huge_pages;
 mod maximums;
 mod migration;
 mod nvme;

@@ -290,6 +290,10 @@ impl Process {
         entries.unwrap().flatten().map(|entry| entry.path())
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.0.id()
+    }
+
     /// The file that holds the guest's RAM.
     pub fn ram(&self) -> File {
         let is_ram = |link: std::path::PathBuf| link.to_string_lossy().contains("guest-ram");
