@@ -1,4 +1,4 @@
-//! One binary, six applets, chosen before any thread or runtime exists.
+//! One binary, several applets, chosen before any thread or runtime exists.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -30,6 +30,8 @@ enum Applet {
     SharedTpm,
     /// Run the sandboxed server of one shared folder (internal).
     Folder,
+    /// Read a memory tier back into RAM (internal).
+    SwapOff { device: PathBuf },
     /// Run the text console.
     Console {
         /// Terminal device to use (default: the current terminal).
@@ -50,6 +52,10 @@ fn main() -> ExitCode {
         Applet::Tpm => hostd::tpm_child::main(),
         Applet::SharedTpm => hostd::tpm_child::main_shared(),
         Applet::Folder => hostd::folder_child::main(),
+        Applet::SwapOff { device } => match hostd_sys::swap::disable(&device) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => fail(&error),
+        },
         Applet::Console { tty, socket } => match hostd::console::run(tty.as_deref(), &socket) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error),

@@ -6,6 +6,8 @@
 
 use std::error::Error;
 use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 use std::{fs, io};
 
 use api::ids::VmId;
@@ -105,6 +107,26 @@ impl Swap {
         }
     }
 
+    /// Disables the swap device, which can take an hour, and keeps checking it meanwhile.
+    fn read_back(&mut self, device: &Path) -> io::Result<()> {
+        // A lost page no longer counts as tiered, so the VMs are listed beforehand.
+        let (mut tiered, mut command) = (self.cgroups.tiered_vms(), Command::new("/proc/self/exe"));
+        let mut child = command.arg("swap-off").arg(device).spawn()?;
+        loop {
+            let status = child.try_wait()?;
+            if self.read_log() == Logged::ReadError {
+                self.end(&std::mem::take(&mut tiered));
+            }
+            match status {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => return Err(io::Error::other(format!("swapoff failed: {status}"))),
+                // The check ends the affected VMs. A failed disk can still be removed.
+                None => drop(self.check()),
+            }
+            std::thread::sleep(Duration::from_secs(1));
+        }
+    }
+
     fn deactivate(&mut self) -> Result<(), Fault> {
         let Some(mapping) = Mapping::find() else {
             return Ok(());
@@ -115,12 +137,7 @@ impl Swap {
                 let next = "migrate or stop VMs that have tiered memory";
                 return Err(fault("tier_in_use", cause, next));
             }
-            let tiered = self.cgroups.tiered_vms();
-            let disabled = swap::disable(&mapping.path);
-            if self.read_log() == Logged::ReadError {
-                self.end(&tiered);
-            }
-            disabled.map_err(|it| failed(&it))?;
+            self.read_back(&mapping.path).map_err(|it| failed(&it))?;
         }
         mapping.close().map_err(disk_fault)?;
         info!("memory tier deactivated");
@@ -195,6 +212,13 @@ fn prepare_kernel() -> io::Result<()> {
     if generations.exists() {
         fs::write(generations, "n")?;
     }
+    // Memory returns from the tier in small pages. khugepaged wakes every 10 s, and is to cover the
+    // RAM in ten minutes without reading the tier or refilling what a balloon has freed.
+    let pages = (memory::memory(&Roots::default()).0 * 256 / 60).max(4096);
+    let khugepaged = Path::new("/sys/kernel/mm/transparent_hugepage/khugepaged");
+    fs::write(khugepaged.join("max_ptes_swap"), "0")?;
+    fs::write(khugepaged.join("max_ptes_none"), "0")?;
+    fs::write(khugepaged.join("pages_to_scan"), pages.to_string())?;
     // Background reclaim starts at 1 % of free RAM, so that the daemon rarely waits for the disk.
     fs::write("/proc/sys/vm/watermark_scale_factor", "100")
 }

@@ -43,9 +43,13 @@ pub fn enable(device: &Path, size: Mib) -> io::Result<()> {
 /// Reads all pages back into RAM and releases the device. Pages that cannot be read are no error
 /// here: the kernel logs them, and any later access to them fails.
 ///
+/// Call it in a child process, because the OOM killer takes the caller first. The child ends with
+/// its parent, which leaves the device enabled.
+///
 /// # Errors
 /// The pages do not fit in RAM, or a signal interrupted the call.
 pub fn disable(device: &Path) -> io::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
     let path = CString::new(device.as_os_str().as_bytes())?;
     // SAFETY: the kernel only reads the terminated string, which outlives the call.
     outcome(unsafe { libc::swapoff(path.as_ptr()) })

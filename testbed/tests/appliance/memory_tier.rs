@@ -51,6 +51,29 @@ fn tiered_memory_survives_each_operation_and_a_failed_disk_ends_only_its_vms() -
     })
 }
 
+#[test]
+#[ignore = "waits for khugepaged and a slow disk"]
+fn huge_pages_return_and_a_disk_that_fails_during_its_removal_ends_its_vm() -> Result<()> {
+    lab_test_within("memory_tier_removal", secs(900), async |lab| {
+        let disk = lab.file("tier.raw");
+        File::create(&disk)?.set_len(DISK_BYTES)?;
+        let machines = lab.machine_with_disks(std::slice::from_ref(&disk))?;
+        let hosts = cluster::form(lab, machines).await?;
+        let mut it = Fixture {
+            api: lab.appliances()[0].api.clone(),
+            appliance: lab.appliance()?,
+            host: &hosts[0],
+            disk: File::open(&disk)?,
+            boots: Vec::new(),
+        };
+        it.add_tier().await?;
+        verifier::upload(it.appliance, &it.host.name).await?;
+        it.start("web", 48, 0).await?;
+        it.regain_huge_pages().await?;
+        it.fail_during_removal().await
+    })
+}
+
 async fn run(lab: &mut Lab) -> Result<()> {
     let progress = Progress::new(lab)?;
     let disk = lab.file("tier.raw");
@@ -238,6 +261,51 @@ impl Fixture<'_> {
         self.await_tier(None).await?;
         ensure!(self.sector(0)? == [0; 512], "the label remains");
         Ok(())
+    }
+
+    async fn push_to_tier(&mut self) -> Result<()> {
+        let file = format!("{CGROUPS}/{}/memory.reclaim", self.cgroup("web").await?);
+        if let Err(error) = self.appliance.agent()?.write(&file, "40M") {
+            println!("reclaim: {error:#}");
+        }
+        self.await_tiered("web").await
+    }
+
+    async fn regain_huge_pages(&mut self) -> Result<()> {
+        let setting = "/sys/kernel/mm/transparent_hugepage/khugepaged/max_ptes_swap";
+        ensure!(self.appliance.agent()?.read(setting)?.trim() == "0");
+        self.push_to_tier().await?;
+        self.verify("web").await?;
+        let file = format!("{CGROUPS}/{}/memory.stat", self.cgroup("web").await?);
+        eventually("the ballast is in huge pages", secs(180), async || {
+            let stat = self.appliance.agent()?.read(&file)?;
+            let line = stat.lines().find_map(|it| it.strip_prefix("shmem_thp "));
+            let bytes: u64 = line.context("no shmem_thp")?.parse()?;
+            ensure!(bytes >= 46 << 20, "{bytes} bytes");
+            Ok(Some(()))
+        })
+        .await
+    }
+
+    async fn fail_during_removal(&mut self) -> Result<()> {
+        self.push_to_tier().await?;
+        let slow = json!({
+            "device": "disk1", "bps": 0, "bps_rd": 128 << 10, "bps_wr": 0,
+            "iops": 0, "iops_rd": 0, "iops_wr": 0,
+        });
+        self.appliance
+            .machine
+            .qmp()
+            .call("block_set_io_throttle", slow)?;
+        self.api.host_memory_tier_remove(self.host.id).await?;
+        eventually("a child process reads the tier", secs(60), async || {
+            Ok(self.appliance.agent()?.processes_with("swap-off")?.pop())
+        })
+        .await?;
+        self.resize_disk(1 << 20)?;
+        let exit = async || Ok(self.api.vm_get("web").await?.last_exit);
+        eventually("the VM ends", secs(60), exit).await?;
+        self.await_tier(None).await
     }
 
     async fn start(&mut self, name: &'static str, ballast_mib: u64, guarantee: u8) -> Result<()> {
