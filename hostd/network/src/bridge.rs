@@ -401,7 +401,8 @@ impl BridgeLinks {
 
     async fn attach_now(&self, network: NetworkId, name: &str) -> Result<(), BridgeError> {
         let _alone = self.services.lock().await;
-        let links = self.netlink.links().await?;
+        let mut links = self.netlink.host_links().await?;
+        links.extend(self.netlink.link(name).await?);
         let port = named(&links, name).ok_or_else(|| BridgeError::NoNic(name.to_owned()))?;
         self.connect(&links, port, network).await
     }
@@ -437,8 +438,6 @@ impl BridgeLinks {
             source,
         };
         let tap = tap::create(name, queues).map_err(failed)?;
-        // The host has no business on a guest's end, not even a link-local address.
-        let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
         self.attach_now(network, name).await?;
         Ok(tap)
     }
@@ -484,7 +483,7 @@ pub fn bridge_name(network: NetworkId) -> String {
 
 impl Links for BridgeLinks {
     async fn list(&self) -> Result<Vec<NetworkId>, Fault> {
-        let links = self.netlink.links().await.map_err(BridgeError::from)?;
+        let links = self.netlink.host_links().await.map_err(BridgeError::from)?;
         let ours = links
             .iter()
             .filter_map(|link| link.alias.as_deref()?.strip_prefix(ALIAS)?.parse().ok());

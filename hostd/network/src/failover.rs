@@ -61,7 +61,7 @@ async fn follow(netlink: &Netlink, bonds: &mut BTreeMap<u32, Bond>) -> Result<()
         rtnetlink::new_multicast_connection(&[MulticastGroup::Link])?;
     spawn(connection);
     loop {
-        update(netlink, &netlink.links().await?, bonds).await;
+        update(netlink, &netlink.host_links().await?, bonds).await;
         let next = bonds.values().filter_map(|bond| bond.next).min();
         match timeout_at(next.unwrap_or(Instant::now() + POLL), changes.next()).await {
             Ok(None) => return Err("the link notifications ended".into()),
@@ -120,7 +120,7 @@ async fn announce(
     let mut stations: BTreeSet<_> = interfaces.collect();
     if with_guests {
         let database = netlink.forwarding_database().await?;
-        stations.extend(guests(links, bridge, bond, &database));
+        stations.extend(guests(&netlink.links().await?, bridge, bond, &database));
     }
     if !netlink.addresses(bridge).await?.is_empty() {
         stations.extend(Mac::try_from(&*bridge.mac).map(|mac| (mac, None)));

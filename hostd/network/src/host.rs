@@ -83,7 +83,7 @@ async fn remove_stale(
 ) -> Result<(), BridgeError> {
     let uplink = |name: &str| uplinks.iter().find(|it| it.name == name);
     let is_wanted = |device: &str| interfaces.iter().any(|it| it.device == device);
-    let links = netlink.links().await?;
+    let links = netlink.host_links().await?;
     for bridge in &links {
         for claim in &bridge.altnames {
             if claim
@@ -123,7 +123,7 @@ async fn remove_stale(
 
 async fn ensure_uplink(switches: &Switches<'_>, uplink: &Uplink) -> Result<(), BridgeError> {
     let netlink = switches.netlink;
-    let links = netlink.links().await?;
+    let links = netlink.host_links().await?;
     let nics: Vec<&Link> = uplink
         .nics
         .iter()

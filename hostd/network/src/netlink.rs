@@ -150,16 +150,21 @@ impl Netlink {
             .collect())
     }
 
+    /// Like [`Self::links`], but may omit the taps of VMs, so that it stays cheap on a full host.
+    pub(crate) async fn host_links(&self) -> Result<Vec<Link>, NetlinkError> {
+        let messages = self.dumps.host_links(&self.handle).await;
+        let messages = messages.map_err(refused("list", "all links"))?;
+        Ok(messages.into_iter().map(link).collect())
+    }
+
     /// The link of this name.
     ///
     /// # Errors
     /// What the kernel said.
     pub async fn link(&self, name: &str) -> Result<Option<Link>, NetlinkError> {
-        Ok(self
-            .links()
-            .await?
-            .into_iter()
-            .find(|link| link.name == name))
+        let message = dumps::named(&self.handle, name).await;
+        let found = message.map_err(refused("find", name))?.map(link);
+        Ok(found.filter(|link| link.name == name))
     }
 
     /// Makes a bridge. With a hardware address it keeps that one, else the kernel chooses.

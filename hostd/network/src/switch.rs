@@ -92,7 +92,7 @@ impl<'a> Switches<'a> {
         uplink: &str,
         claim: &str,
     ) -> Result<(Switch, bool), BridgeError> {
-        let links = self.netlink.links().await?;
+        let links = self.netlink.host_links().await?;
         let port = match named(&links, &uplink_claim(uplink)) {
             Some(bridge) => uplink_port(&links, bridge),
             None => named(&links, uplink)
@@ -178,11 +178,12 @@ impl<'a> Switches<'a> {
 
     /// Removes unclaimed bridges. With `host`, waits for the management address to leave them.
     pub(crate) async fn prune(&self, host: Option<&dyn HostAddress>) -> Result<(), BridgeError> {
+        let is_unclaimed = |it: &Link| is_switch(it) && it.altnames.is_empty();
+        if !self.netlink.host_links().await?.iter().any(is_unclaimed) {
+            return Ok(());
+        }
         let links = self.netlink.links().await?;
-        for bridge in links
-            .iter()
-            .filter(|it| is_switch(it) && it.altnames.is_empty())
-        {
+        for bridge in links.iter().filter(|it| is_unclaimed(it)) {
             for port in links
                 .iter()
                 .filter(|it| it.controller == Some(bridge.index))

@@ -22,9 +22,12 @@ pub fn create(name: &str, queues: u8) -> io::Result<Vec<OwnedFd>> {
     let several = if queues > 1 { libc::IFF_MULTI_QUEUE } else { 0 };
     // Or it would be one more queue of somebody else's tap.
     let first = |number| if number == 0 { libc::IFF_TUN_EXCL } else { 0 };
-    (0..queues)
+    let tap = (0..queues)
         .map(|number| queue(name, several | first(number)))
-        .collect()
+        .collect::<io::Result<_>>()?;
+    // The periodic repair of these settings skips taps.
+    crate::exposure::close(name)?;
+    Ok(tap)
 }
 
 fn queue(name: &str, how: libc::c_int) -> io::Result<OwnedFd> {

@@ -376,8 +376,6 @@ impl<N: Links> Shared<N> {
             name: name.to_owned(),
             source,
         })?;
-        // The host must not have a link-local address there. The file is absent without IPv6.
-        let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
         let link = self.netlink.link(name).await.map_err(BridgeError::from)?;
         let link = link.ok_or_else(|| {
             fault(

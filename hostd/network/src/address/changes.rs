@@ -102,7 +102,10 @@ async fn limit_exposure(
     netlink: &Netlink,
     state: &watch::Receiver<ManagementState>,
 ) -> Result<(), BridgeError> {
-    let (links, addressed) = (netlink.links().await?, netlink.addressed_links().await?);
+    let (links, addressed) = (
+        netlink.host_links().await?,
+        netlink.addressed_links().await?,
+    );
     // The borrow keeps the management address from choosing another link meanwhile.
     let state = state.borrow();
     exposure::apply(&links, &addressed, state.interface.as_deref()).map_err(BridgeError::Exposure)
@@ -113,7 +116,7 @@ async fn observe_links(
     netlink: &Netlink,
     progress: &watch::Sender<Progress>,
 ) -> Result<(), BridgeError> {
-    let links = netlink.links().await?;
+    let links = netlink.host_links().await?;
     for nic in links.iter().filter(|it| !it.up && is_physical(it)) {
         if let Err(error) = netlink.ensure_up(nic).await {
             tracing::debug!(%error, "a spare NIC stays down");
@@ -134,7 +137,7 @@ fn is_physical(link: &Link) -> bool {
 impl Management {
     async fn links(&self) -> Result<Vec<Link>, ApiError> {
         self.netlink
-            .links()
+            .host_links()
             .await
             .map_err(|error| ApiError::new(ErrorCode::Internal, chain(&error), "try again"))
     }

@@ -74,11 +74,11 @@ impl Kernel {
         })
     }
 
-    /// All links, by name.
+    /// The links by name, possibly without the taps of VMs.
     pub(super) async fn links(&self) -> Result<Vec<Link>, KernelError> {
         let messages = self
             .dumps
-            .run(|| self.handle.link().get().execute())
+            .host_links(&self.handle)
             .await
             .map_err(|e| KernelError::Request("list the links", e))?;
         let mut links: Vec<Link> = messages.into_iter().filter_map(link).collect();
