@@ -82,7 +82,8 @@ pub(super) async fn run(monitor: &Monitor, roots: &Roots, vms: &dyn VmProcesses)
         *lock(&monitor.latest) = samples;
         monitor.update_vm_reports(vms);
         let all_known = readings.keys().all(|id| before.contains_key(id));
-        interval = if all_known {
+        // A series of starts must not keep all VMs at the short interval.
+        interval = if all_known || (interval == FIRST_INTERVAL && !before.is_empty()) {
             SAMPLE_INTERVAL
         } else {
             FIRST_INTERVAL

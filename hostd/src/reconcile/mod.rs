@@ -7,7 +7,7 @@
 //!                             plan(want, have) → steps (pure)
 //!                             perform each step, report what came of it through `propose`
 //! ```
-//! A reconciler takes no other input, keeps no memory and may be run twice: normal start, restart of the daemon and
+//! A reconciler takes no other input, needs no memory and may be run twice: normal start, restart of the daemon and
 //! repair are one path.
 
 use std::future::Future;
@@ -54,6 +54,7 @@ pub(crate) mod resource_pools;
 mod rtc;
 mod scratch;
 pub(crate) mod sdn;
+mod settled;
 pub mod snapshots;
 mod space;
 mod survey;
@@ -138,15 +139,15 @@ pub trait Reconciler: Send + Sync + 'static {
     fn round(&self) -> impl Future<Output = Result<Duration, RoundError>> + Send;
 }
 
-/// Builds a reconciler from `(&agreed, host, &hands)` and its own field, if it has one.
+/// Builds a reconciler from `(&agreed, host, &hands)` and its own fields.
 macro_rules! reconciler {
-    ($on:ident, $module:ident :: $name:ident $(, $field:ident = $value:expr)?) => {{
+    ($on:ident, $module:ident :: $name:ident $(, $field:ident = $value:expr)*) => {{
         let (agreed, host, hands) = $on;
         $module::$name {
             agreed: agreed.clone(),
             host,
             hands: Arc::clone(hands),
-            $($field: $value,)?
+            $($field: $value,)*
         }
     }};
 }
@@ -177,11 +178,22 @@ where
         reconciler!(on, survey::SurveyReconciler).round().await,
     ];
     for pool in pools.into_iter().map(Some).chain([None]) {
-        let volumes = reconciler!(on, volumes::VolumeReconciler, pool = pool);
+        let volumes = reconciler!(
+            on,
+            volumes::VolumeReconciler,
+            pool = pool,
+            settled = Default::default()
+        );
         rounds.push(volumes.round().await);
     }
     rounds.extend([
-        reconciler!(on, networks::NetworkReconciler).round().await,
+        reconciler!(
+            on,
+            networks::NetworkReconciler,
+            settled = Default::default()
+        )
+        .round()
+        .await,
         reconciler!(on, moves::MoveReconciler).round().await,
         reconciler!(on, snapshots::SnapshotReconciler).round().await,
         reconciler!(on, templates::TemplateReconciler).round().await,
@@ -258,7 +270,12 @@ impl Reconcilers {
         let on = (agreed, host, &hands);
         let changes = || vec![agreed.watch()];
         all.drive(reconciler!(on, images::ImageReconciler), changes());
-        let volumes = reconciler!(on, volumes::VolumeReconciler, pool = None);
+        let volumes = reconciler!(
+            on,
+            volumes::VolumeReconciler,
+            pool = None,
+            settled = Default::default()
+        );
         all.drive(volumes, changes());
         let extension = extension::watch(agreed.clone(), host, hands.clone(), stopped.clone());
         all.start("layer extension", extension);
@@ -277,7 +294,14 @@ impl Reconcilers {
         all.drive(reconciler!(on, datastores::DatastoreReconciler), wakes);
         let volumes = pools::drive_volumes(agreed.clone(), host, hands.clone(), stopped);
         all.start("pool volumes", volumes);
-        all.drive(reconciler!(on, networks::NetworkReconciler), changes());
+        all.drive(
+            reconciler!(
+                on,
+                networks::NetworkReconciler,
+                settled = Default::default()
+            ),
+            changes(),
+        );
         all.drive(reconciler!(on, moves::MoveReconciler), changes());
         all.drive(reconciler!(on, snapshots::SnapshotReconciler), changes());
         all.drive(reconciler!(on, obsolete::ObsoleteReconciler), changes());

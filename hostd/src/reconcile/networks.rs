@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use api::ids::{HostId, NetworkId};
 use api::networks::{NetworkKind, NetworkPhase};
+use hostd_state::networks::uplinks::HostNetworkReport;
 use hostd_state::networks::{NetworkRecord, Subnet};
 use hostd_state::{Command, Fault, Report, State};
 use tracing::{info, warn};
 
+use super::settled::Settled;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::network::{Guest, Links, NetworkPlan, PlanKind, PortSpec};
 use crate::vms::fault;
@@ -24,6 +26,7 @@ pub struct NetworkReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
+    pub(super) settled: Settled<(Vec<WantedNetwork>, Vec<PortSpec>, Option<HostNetworkReport>)>,
 }
 
 /// A network, as far as it matters here.
@@ -193,7 +196,14 @@ where
     const NAME: &'static str = "networks";
 
     async fn round(&self) -> Result<Duration, RoundError> {
-        let want = self.agreed.read(|state| wanted(state, self.host));
+        let input = self.agreed.read(|state| {
+            let uplinks = state.host_network(self.host).cloned();
+            (wanted(state, self.host), ports(state, self.host), uplinks)
+        });
+        if let Some(pause) = self.settled.remaining(&input) {
+            return Ok(pause);
+        }
+        let (want, _, uplinks) = input;
         let have = self.hands.links.list().await?;
         let mut again = IDLE;
         let host = Some(self.host);
@@ -232,7 +242,10 @@ where
             }
         }
         let ports = self.agreed.read(|state| ports(state, self.host));
-        self.hands.links.update_ports(ports).await?;
+        self.hands.links.update_ports(ports.clone()).await?;
+        if again == IDLE && want.iter().all(|it| it.phase == NetworkPhase::Ready) {
+            self.settled.record((want, ports, uplinks));
+        }
         Ok(again)
     }
 }

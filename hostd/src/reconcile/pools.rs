@@ -318,6 +318,7 @@ pub(super) async fn drive_volumes<A, L, V, I, N>(
                     host,
                     hands: Arc::clone(&hands),
                     pool: Some(pool),
+                    settled: Default::default(),
                 };
                 let rounds = drive(reconciler, vec![agreed.watch()], stopped.clone());
                 spawn(background::worker(&format!("{pool:?}"), rounds))

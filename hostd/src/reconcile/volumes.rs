@@ -17,6 +17,7 @@ use hostd_state::volumes::{Original, Variables, VolumeRecord};
 use hostd_state::{Command, Fault, Report, State};
 use tracing::{debug, info, warn};
 
+use super::settled::Settled;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::error::LOCKED;
 use crate::storage::pools::{Pools, VOLUME_CHANGED};
@@ -38,6 +39,7 @@ pub struct VolumeReconciler<A, L, V, I, N> {
     pub(super) hands: Arc<Hands<L, V, I, N>>,
     /// The shared pool whose volumes these are; none for those on the host's own disk.
     pub(super) pool: Option<PoolId>,
+    pub(super) settled: Settled<Vec<WantedVolume>>,
 }
 
 /// A volume of this host, as far as it matters here.
@@ -207,6 +209,9 @@ where
             .read(|state| wanted(state, self.host, self.pool));
         let have = self.list().await?;
         let steps = plan(&want, &have);
+        if steps.is_empty() {
+            self.settled.record(want);
+        }
         let allocates = |it: &Step| matches!(it, Step::Create(_) | Step::Copy(_) | Step::Grow(..));
         if steps.iter().any(allocates) {
             // The request may have been accepted under a limit that was raised just before.
@@ -476,6 +481,10 @@ where
 
     /// All steps side by side. As long as some take their time it is looked again, so that they hold up nothing that comes to be wanted.
     async fn round(&self) -> Result<Duration, RoundError> {
+        let want = self.agreed.read(|it| wanted(it, self.host, self.pool));
+        if let Some(pause) = self.settled.remaining(&want) {
+            return Ok(pause);
+        }
         let (mut again, mut trouble) = (IDLE, None);
         let mut steps = FuturesUnordered::new();
         // Each volume's, and whether it is being copied.

@@ -2,6 +2,8 @@
 
 use api::failover::RestartPriority;
 use hostd::reconcile::{Hands, Reconcilers};
+use hostd_network::Links as _;
+use tokio::time::sleep;
 
 use super::*;
 
@@ -41,6 +43,16 @@ impl World {
             boot_id: "another".into(),
         });
         vms
+    }
+
+    fn spawn(&self) -> Reconcilers {
+        let hands = Hands {
+            launcher: self.hands.launcher.clone(),
+            volumes: self.hands.volumes.clone(),
+            images: self.hands.images.clone(),
+            links: self.hands.links.clone(),
+        };
+        Reconcilers::spawn(&self.agreed, self.host, hands)
     }
 
     fn launched(&self) -> Vec<VmId> {
@@ -86,14 +98,8 @@ async fn twenty_five_that_come_at_once_are_launched_within_seconds() {
     let launcher = world.hands.launcher.clone();
     launcher.slow(true);
     world.many_come_up(25);
-    let hands = Hands {
-        launcher: launcher.clone(),
-        volumes: world.hands.volumes.clone(),
-        images: world.hands.images.clone(),
-        links: world.hands.links.clone(),
-    };
     let begun = tokio::time::Instant::now();
-    let reconcilers = Reconcilers::spawn(&world.agreed, world.host, hands);
+    let reconcilers = world.spawn();
     let mut changed = launcher.changed();
     let mut seen = Vec::new();
     while seen.len() < 25 {
@@ -114,5 +120,28 @@ async fn twenty_five_that_come_at_once_are_launched_within_seconds() {
         "{:?}",
         begun.elapsed()
     );
+    reconcilers.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unrelated_changes_neither_cause_nor_delay_a_repair() {
+    let world = World::new();
+    world.settle().await;
+    let reconcilers = world.spawn();
+    sleep(Duration::from_secs(1)).await;
+    world.hands.links.remove(world.network).await.unwrap();
+    world.hands.volumes.lose(world.volume);
+    let noticed = || {
+        let phase = (world.agreed).read(|it| it.volume(world.volume).unwrap().phase);
+        [
+            phase == VolumePhase::Failed,
+            !world.hands.links.networks().is_empty(),
+        ]
+    };
+    for expected in [false, false, true] {
+        world.agreed.apply(Command::LevelRaise { level: 1 });
+        sleep(Duration::from_secs(4)).await;
+        assert_eq!(noticed(), [expected; 2]);
+    }
     reconcilers.shutdown().await;
 }
