@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::units::Percent;
@@ -43,6 +44,7 @@ pub struct FakeVolumes {
     copied: Arc<Mutex<BTreeMap<VolumeId, CopyPlan>>>,
     leftovers: Arc<Mutex<Vec<RemovedCopy>>>,
     held: watch::Sender<bool>,
+    open_delay: Arc<Mutex<Option<Duration>>>,
 }
 
 type RemovedCopy = (Leftover, Option<PoolId>);
@@ -101,6 +103,11 @@ impl FakeVolumes {
     /// From now on copies are begun and do not end, or they do.
     pub fn hold_copies(&self, held: bool) {
         self.held.send_replace(held);
+    }
+
+    /// Makes each later open of a volume take this long.
+    pub fn delay_opens(&self, delay: Duration) {
+        *lock(&self.open_delay) = Some(delay);
     }
 
     /// What a volume was copied from, if it was.
@@ -302,6 +309,10 @@ impl Volumes for FakeVolumes {
     }
 
     async fn open(&self, volume: VolumeId, _read_only: bool) -> Result<File, Fault> {
+        let delay = *lock(&self.open_delay);
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
         if let Some(fault) = lock(&self.away).clone() {
             return Err(fault);
         }

@@ -2,7 +2,7 @@
 
 use api::ids::{ImageId, VmId};
 use hostd_state::Fault;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::Agreed;
 use super::vms::VmReconciler;
@@ -18,27 +18,36 @@ where
     I: Images,
     N: Links,
 {
-    /// Puts into the drives of running VMs what shall be in them.
-    pub(super) async fn change_media(&self) {
-        let wanted: Vec<_> = self.agreed.read(|state| {
+    /// The running VMs that have a wrong disc, each with the discs that it should have.
+    pub(super) fn wrong_media(&self) -> Vec<(VmId, Vec<Option<ImageId>>)> {
+        let mut wanted: Vec<(VmId, Vec<Option<ImageId>>)> = self.agreed.read(|state| {
             let here = state.vms().filter(|vm| vm.host == self.host && vm.is_up());
             let with_drives = here.filter(|vm| !vm.cdroms.is_empty() && !state.awaits_image(vm));
             with_drives.map(|vm| (vm.id, vm_plan::media(vm))).collect()
         });
-        for (vm, media) in wanted {
-            let have = self.hands.launcher.media(vm).unwrap_or_default();
-            for (drive, (want, have)) in (0u8..).zip(media.into_iter().zip(have)) {
-                if want == have {
-                    continue;
-                }
+        wanted.retain(|(vm, media)| {
+            let have = self.hands.launcher.media(*vm).unwrap_or_default();
+            media.iter().zip(&have).any(|(want, have)| want != have)
+        });
+        wanted
+    }
+
+    pub(super) async fn change_media(
+        &self,
+        vm: VmId,
+        media: Vec<Option<ImageId>>,
+    ) -> Result<(), Fault> {
+        let have = self.hands.launcher.media(vm).unwrap_or_default();
+        let mut result = Ok(());
+        for (drive, (want, have)) in (0u8..).zip(media.into_iter().zip(have)) {
+            if want != have {
                 match self.change_medium(vm, drive, want).await {
                     Ok(()) => info!(%vm, drive, disc = ?want, "CD-ROM media changed"),
-                    Err(fault) => {
-                        warn!(%vm, drive, code = fault.code, cause = fault.cause, "could not change CD-ROM media");
-                    }
+                    Err(fault) => result = Err(fault),
                 }
             }
         }
+        result
     }
 
     async fn change_medium(

@@ -31,7 +31,6 @@ use crate::storage::{Images, Volumes};
 pub use crate::vms::Hands;
 use crate::vms::{Launcher, Migrator};
 
-mod agents;
 pub(crate) mod checkpoints;
 mod datastores;
 pub(crate) mod definitions;
@@ -198,7 +197,7 @@ where
         reconciler!(on, snapshots::SnapshotReconciler).round().await,
         reconciler!(on, templates::TemplateReconciler).round().await,
         reconciler!(on, vms::VmReconciler, stops = Default::default())
-            .round()
+            .once()
             .await,
         reconciler!(on, obsolete::ObsoleteReconciler).round().await,
     ]);
@@ -309,7 +308,8 @@ impl Reconcilers {
         let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler, checked = Default::default());
         all.drive(vm_keys, changes());
         let vms = reconciler!(on, vms::VmReconciler, stops = Default::default());
-        all.drive(vms, vec![agreed.watch(), hands.launcher.changed()]);
+        let vms = vms.run(all.stop.subscribe());
+        all.start("vms", vms);
         let leases = reconciler!(on, leases::LeaseReconciler);
         all.drive(leases, vec![agreed.lease()]);
         all

@@ -17,12 +17,10 @@ where
     I: Images,
     N: Links,
 {
-    /// Reports the offset of a VM's process if the record has another. The launcher limits how
-    /// often the offset of a running guest changes.
-    pub(super) async fn store_rtc(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
-        let Some(seconds) = self.hands.launcher.rtc_offset(vm) else {
-            return Ok(());
-        };
+    /// The report of a process's offset, if the record has another. The launcher limits how often
+    /// the offset of a running guest changes.
+    pub(super) fn rtc_report(&self, vm: VmId, generation: u64) -> Option<VmReport> {
+        let seconds = self.hands.launcher.rtc_offset(vm)?;
         let is_new = |state: &State| {
             state.vm(vm).is_some_and(|record| {
                 state.has(Feature::MachineTypes)
@@ -31,13 +29,17 @@ where
                     && rtc::has_moved(record.rtc_offset_seconds, seconds)
             })
         };
-        if !self.agreed.read(is_new) {
+        (self.agreed.read(is_new)).then_some(VmReport::RtcOffset(seconds))
+    }
+
+    pub(super) async fn store_rtc(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
+        let Some(report) = self.rtc_report(vm, generation) else {
             return Ok(());
-        }
+        };
         let observed = Command::VmObserved {
             vm,
             generation,
-            report: VmReport::RtcOffset(seconds),
+            report,
         };
         Ok(self.agreed.report(observed).await?)
     }

@@ -1,14 +1,14 @@
 //! VMs: wanted ones and living processes.
 
+mod scheduler;
+
 pub use hostd_vms::steps;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::ids::{HostId, NetworkId, TaskId, VmId};
 use api::networks::NetworkPhase;
 use api::pci::PciAddress;
-use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use hostd_state::encryption::KeyOwner;
@@ -19,9 +19,9 @@ use hostd_sys::sightings::Sightings;
 use tracing::{info, warn};
 use vmm::control::{Device, DeviceKind};
 
-use self::steps::{Step, WantedVm, being_launched, is_incoming, plan, wanted};
+use self::steps::Step;
 use super::disks::{self, unlocked};
-use super::{Agreed, Hands, IDLE, Reconciler, RoundError, checkpoints};
+use super::{Agreed, Hands, RoundError, checkpoints};
 use crate::network::Links;
 use crate::report::chain;
 use crate::storage::error::LOCKED;
@@ -30,12 +30,6 @@ use crate::vms::plan::{PlannedBoot, PlannedDisk, PlannedNic};
 use crate::vms::{
     Launcher, Opened, OpenedBoot, PlugOrder, VmPlan, VmRequest, fault, plan as vm_plan,
 };
-
-/// While something is under way that nobody tells of.
-const SOON: Duration = Duration::from_millis(500);
-/// How many VMs a host launches at a time by itself, for each CPU, and how many at least: each is faster than all together.
-const LAUNCHES_PER_CPU: u32 = 2;
-const LAUNCHES_LEAST: u32 = 4;
 
 /// Wanted VMs and living children.
 #[derive(Debug)]
@@ -382,13 +376,6 @@ where
         })
     }
 
-    /// Whether as many are being launched as this host launches at a time.
-    fn is_busy(&self) -> bool {
-        let cpus = |state: &State| state.host(self.host).map_or(0, |host| host.inventory.cpus);
-        let most = self.agreed.read(cpus).saturating_mul(LAUNCHES_PER_CPU);
-        being_launched(&self.hands.launcher.list()) >= most.max(LAUNCHES_LEAST) as usize
-    }
-
     async fn launch(&self, vm: VmId) -> Result<(), RoundError> {
         let networks = self.hands.links.list().await?;
         // Before the state: then that has all that was agreed on when the lease was granted.
@@ -563,78 +550,4 @@ where
         discs,
         ..Opened::bare(boot)
     })
-}
-
-impl<A, L, V, I, N> Reconciler for VmReconciler<A, L, V, I, N>
-where
-    A: Agreed,
-    L: Launcher,
-    V: Volumes,
-    I: Images,
-    N: Links,
-{
-    const NAME: &'static str = "vms";
-
-    async fn round(&self) -> Result<Duration, RoundError> {
-        let mut want = self.agreed.read(|state| wanted(state, self.host));
-        steps::time_out(&mut want, &self.stops);
-        let mut have = self.hands.launcher.list();
-        self.agreed
-            .read(|state| have.retain(|process| !is_incoming(state, self.host, &want, process)));
-        let steps = plan(&want, &have, Millis::now());
-        // One VM's trouble is not another's.
-        let mut trouble = None;
-        let mut is_busy = false;
-        for step in steps.iter().cloned() {
-            if let Step::Launch(vm) = step {
-                is_busy = is_busy || self.is_busy();
-                // Its turn comes when one of those runs or has failed.
-                if is_busy && !want.iter().any(|want| want.vm == vm && want.asked) {
-                    continue;
-                }
-            }
-            // Those are said once, where they are done.
-            if !matches!(step, Step::Press(_) | Step::Launch(_)) {
-                info!(?step, "VM step");
-            }
-            match self.perform(step).await {
-                // Other VMs do not wait with it.
-                Err(RoundError::World(fault)) if passes(&fault) => {}
-                Err(error) => trouble = trouble.or(Some(error)),
-                Ok(()) => {}
-            }
-        }
-        self.change_media().await;
-        for (vm, volume, limits) in self.agreed.read(|state| state.shares(self.host)) {
-            self.hands.launcher.limit_disk(vm, volume, limits);
-        }
-        let is_here = |vm| {
-            self.agreed.read(|state| {
-                state.vm(vm).is_some_and(|vm| {
-                    [Some(vm.host), vm.left_on, vm.migrations.destination()]
-                        .contains(&Some(self.host))
-                })
-            })
-        };
-        self.hands.launcher.retain_outputs(is_here);
-        for process in &have {
-            if let Err(error) = self.store_rtc(process.vm, process.generation).await {
-                trouble = trouble.or(Some(error));
-            }
-        }
-        if let Err(error) = self.hear_agents().await {
-            trouble = trouble.or(Some(error));
-        }
-        let under_way = |want: &WantedVm| matches!(want.want, Want::Down { .. } | Want::Gone);
-        match trouble {
-            // Whose turn is yet to come does not wait for what cannot be done.
-            Some(error) if is_busy => {
-                warn!(%error, "VM reconciliation was incomplete");
-                Ok(SOON)
-            }
-            Some(error) => Err(error),
-            None if !steps.is_empty() || want.iter().any(under_way) => Ok(SOON),
-            None => Ok(IDLE),
-        }
-    }
 }

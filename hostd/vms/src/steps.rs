@@ -47,6 +47,26 @@ pub enum Step {
     NotSuspended(VmId, u64, Fault),
 }
 
+impl Step {
+    /// The VM that the step concerns.
+    pub fn vm(&self) -> VmId {
+        match self {
+            Self::Launch(vm)
+            | Self::Report(vm, ..)
+            | Self::Press(vm)
+            | Self::Kill(vm)
+            | Self::LetGo(vm)
+            | Self::Forget(vm)
+            | Self::Removed(vm)
+            | Self::Plug(vm, ..)
+            | Self::Plugged(vm, ..)
+            | Self::ReportDevices(vm, ..)
+            | Self::Suspend(vm, ..)
+            | Self::NotSuspended(vm, ..) => *vm,
+        }
+    }
+}
+
 /// A VM of this host, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedVm {

@@ -145,3 +145,97 @@ async fn unrelated_changes_neither_cause_nor_delay_a_repair() {
     }
     reconcilers.shutdown().await;
 }
+
+const OPEN: Duration = Duration::from_secs(2);
+
+/// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each has a disk
+/// that takes [`OPEN`] to open. The clock is simulated.
+async fn with_slow_disks(count: usize) -> (World, Vec<VmId>) {
+    let world = World::new();
+    world.agreed.edit("\"cpus\":2", "\"cpus\":8");
+    world.agreed.edit("\"memory\":4096", "\"memory\":65536");
+    let (host, mut vms) = (world.host, Vec::new());
+    for number in 0..count {
+        let (volume, task, vm) = (VolumeId::mint(), TaskId::mint(), VmId::mint());
+        let name = name(&format!("vm-{number}"));
+        let spec = VolumeCreate::empty(name.clone(), Mib(1));
+        world.agreed.apply(Command::VolumeCreate {
+            volume,
+            task,
+            host,
+            spec,
+        });
+        world.settle().await;
+        let boot = BootSpec::Kernel {
+            kernel: Ref::Id(world.kernel.0),
+            initrd: None,
+            cmdline: String::new(),
+        };
+        let spec = VmCreate {
+            autostart: true,
+            disks: serde_json::from_value(serde_json::json!([{"volume": volume}])).unwrap(),
+            ..VmCreate::new(name, Mib(32), boot)
+        };
+        world.agreed.apply(Command::VmCreate {
+            vm,
+            host,
+            spec,
+            macs: vec![],
+        });
+        vms.push(vm);
+    }
+    let boot_id = "another".into();
+    world.agreed.apply(Command::HostBooted { host, boot_id });
+    world.hands.volumes.delay_opens(OPEN);
+    (world, vms)
+}
+
+async fn reach(world: &World, vms: &[VmId], phase: VmPhase, within: Duration) {
+    let all = |state: &State| vms.iter().all(|vm| state.vm(*vm).unwrap().phase == phase);
+    world.agreed.until(all, within).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fifty_slow_launches_overlap_and_hold_up_no_stop() {
+    let (world, vms) = with_slow_disks(50).await;
+    let (began, reconcilers) = (tokio::time::Instant::now(), world.spawn());
+    reach(&world, &vms[..1], VmPhase::Running, OPEN * 2).await;
+    let one = began.elapsed();
+    let (vm, task) = (vms[0], TaskId::mint());
+    world.agreed.apply(Command::VmKill { vm, task });
+    reach(&world, &[vm], VmPhase::Stopped, OPEN / 10).await;
+    assert_eq!(world.hands.launcher.launches(), 16);
+    reach(&world, &vms[1..], VmPhase::Running, one * 4).await;
+    println!("one VM: {one:?}; 50 VMs: {:?}", began.elapsed());
+    assert_eq!(world.hands.launcher.launches(), 50);
+    reconcilers.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_that_is_killed_during_its_launch_stops_only_without_a_process() {
+    let (world, vms) = with_slow_disks(1).await;
+    let reconcilers = world.spawn();
+    sleep(OPEN / 2).await;
+    let (vm, task) = (vms[0], TaskId::mint());
+    world.agreed.apply(Command::VmKill { vm, task });
+    reach(&world, &vms, VmPhase::Stopped, OPEN).await;
+    assert_eq!(world.hands.launcher.launches(), 1);
+    assert!(world.hands.launcher.list().iter().all(HaveVm::has_stopped));
+    reconcilers.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn vms_that_wait_for_their_storage_do_not_keep_all_slots() {
+    let (world, vms) = with_slow_disks(20).await;
+    let away = hostd_sys::fault("pool_away", "no answer", "wait");
+    world.hands.volumes.away(Some(away));
+    let reconcilers = world.spawn();
+    let were_tried = |state: &State| {
+        let mut conditions = vms.iter().map(|vm| state.vm(*vm)?.condition.as_ref());
+        conditions.all(|it| it.is_some_and(|it| it.code == "pool_away"))
+    };
+    world.agreed.until(were_tried, OPEN * 3).await;
+    world.hands.volumes.away(None);
+    reach(&world, &vms, VmPhase::Running, OPEN * 3).await;
+    reconcilers.shutdown().await;
+}

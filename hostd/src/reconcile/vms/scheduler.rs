@@ -1,0 +1,247 @@
+//! Runs the steps of different VMs concurrently.
+//!
+//! Each change and each timer begins a round, in which a VM gets at most one step. A VM that is
+//! still busy, or finds no free slot, gets its step when a running one ends. Steps are always
+//! planned afresh, and the running ones are polled by the same task, so none advances meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+use std::time::Duration;
+
+use api::ids::{ImageId, VmId};
+use api::units::Millis;
+use futures_util::FutureExt as _;
+use hostd_state::{State, VmReport, Want};
+use hostd_sys::background;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+
+use super::VmReconciler;
+use super::steps::{Step, WantedVm, being_launched, is_incoming, plan, time_out, wanted};
+use crate::network::Links;
+use crate::reconcile::settled::Settled;
+use crate::reconcile::{Agreed, BACK_OFF_FIRST, IDLE, RoundError, SETTLE, any, told};
+use crate::storage::{Images, Volumes, passes};
+use crate::vms::{HaveVm, Launcher};
+use crate::workers::Workers;
+
+/// The pause between rounds while a VM waits for something that causes no event.
+const SOON: Duration = Duration::from_millis(500);
+/// How many VMs a host launches at a time for each CPU, and at least.
+const LAUNCHES_PER_CPU: usize = 2;
+const LAUNCHES_MIN: usize = 4;
+/// The most running steps of one kind. Each may run a storage program in the host's reserve.
+const STEPS_MAX: usize = 16;
+
+#[derive(Debug, Clone, PartialEq)]
+enum Work {
+    Step(Step),
+    Media(Vec<Option<ImageId>>),
+}
+
+/// The running or last work of a VM.
+struct Attempt {
+    work: Work,
+    round: u64,
+    /// When this work last failed, and the pause before it is repeated.
+    failure: Option<(Instant, Duration)>,
+}
+
+struct Schedule<'a> {
+    round: u64,
+    running: Workers<'a, VmId, (VmId, Result<(), RoundError>)>,
+    attempts: BTreeMap<VmId, Attempt>,
+    /// The VMs of this host when the logs of others were last removed.
+    swept: Settled<Vec<VmId>>,
+}
+
+impl Schedule<'_> {
+    fn new() -> Self {
+        Self {
+            round: 0,
+            running: Workers::new(),
+            attempts: BTreeMap::new(),
+            swept: Settled::default(),
+        }
+    }
+
+    fn earlier(&self, vm: VmId, work: &Work) -> Option<&Attempt> {
+        self.attempts.get(&vm).filter(|it| it.work == *work)
+    }
+
+    fn running_like(&self, work: &Work) -> usize {
+        let kind = |work: &Work| match work {
+            Work::Step(step) => Some(discriminant(step)),
+            Work::Media(_) => None,
+        };
+        let alike = (self.attempts.iter()).filter(|it| kind(&it.1.work) == kind(work));
+        alike.filter(|it| self.running.contains(it.0)).count()
+    }
+
+    fn ended(&mut self, (vm, result): (VmId, Result<(), RoundError>)) {
+        if let Some(attempt) = self.attempts.get_mut(&vm) {
+            let pause = (attempt.failure).map_or(BACK_OFF_FIRST, |it| IDLE.min(it.1 * 2));
+            attempt.failure = result.is_err().then(|| (Instant::now(), pause));
+        }
+        if let Err(error) = result {
+            warn!(%vm, %error, "a VM step failed; retrying");
+            background::failed(&error);
+        }
+    }
+}
+
+impl<A: Agreed, L: Launcher, V: Volumes, I: Images, N: Links> VmReconciler<A, L, V, I, N> {
+    pub(in crate::reconcile) async fn run(self, mut stopped: watch::Receiver<bool>) {
+        let mut wakes = [self.agreed.watch(), self.hands.launcher.changed()];
+        let mut schedule = Schedule::new();
+        let (mut next_round, mut next_plan) = (Instant::now(), Instant::now());
+        loop {
+            tokio::select! {
+                biased;
+                () = told(&mut stopped) => return,
+                Some(ended) = schedule.running.next_ended() => {
+                    schedule.ended(ended);
+                    next_plan = next_plan.min(Instant::now() + SETTLE);
+                }
+                () = sleep_until(next_plan.min(next_round)) => {
+                    if next_round <= Instant::now() {
+                        schedule.round += 1;
+                        next_round = Instant::now() + IDLE;
+                    }
+                    let pause = self.begin_steps(&mut schedule);
+                    background::end_pass(pause);
+                    next_round = next_round.min(Instant::now() + pause);
+                    next_plan = next_round;
+                }
+                () = any(&mut wakes) => next_round = next_round.min(Instant::now() + SETTLE),
+            }
+        }
+    }
+
+    /// Runs one round to its end, and returns its first error.
+    pub(in crate::reconcile) async fn once(&self) -> Result<Duration, RoundError> {
+        let (mut schedule, mut result) = (Schedule::new(), Ok(()));
+        loop {
+            let pause = self.begin_steps(&mut schedule);
+            match schedule.running.next_ended().await {
+                Some((_, ended)) => result = result.and(ended),
+                None => return result.map(|()| pause),
+            }
+        }
+    }
+
+    /// Begins the work that is due, and returns the longest pause before the next round.
+    fn begin_steps<'a>(&'a self, schedule: &mut Schedule<'a>) -> Duration {
+        let mut want = self.agreed.read(|state| wanted(state, self.host));
+        time_out(&mut want, &self.stops);
+        let mut have = self.hands.launcher.list();
+        self.agreed
+            .read(|state| have.retain(|process| !is_incoming(state, self.host, &want, process)));
+        self.upkeep(&want, &have, &schedule.swept);
+        let (mut due, mut vms) = (self.work(&want, &have), BTreeSet::new());
+        due.retain(|it| vms.insert(it.0));
+        let (round, running) = (schedule.round, &schedule.running);
+        (schedule.attempts)
+            .retain(|vm, it| it.round == round || vms.contains(vm) || running.contains(vm));
+
+        let cpus = |state: &State| state.host(self.host).map_or(0, |it| it.inventory.cpus);
+        let slots = LAUNCHES_MIN.max(self.agreed.read(cpus) as usize * LAUNCHES_PER_CPU);
+        let starting = being_launched(&have);
+        let asked = BTreeSet::from_iter(want.iter().filter(|it| it.asked).map(|it| it.vm));
+        // Repetitions go last, so that VMs which wait for a lock cannot keep all slots.
+        due.sort_by_key(|(vm, work)| {
+            (
+                schedule.earlier(*vm, work).map(|it| it.round),
+                !asked.contains(vm),
+            )
+        });
+        for (vm, work) in due {
+            let failure = schedule.earlier(vm, &work).and_then(|it| it.failure);
+            // A start that a user waits for is not held back by the processes that are starting.
+            let free = match work {
+                Work::Step(Step::Launch(_)) if !asked.contains(&vm) => {
+                    slots.saturating_sub(starting)
+                }
+                _ => slots,
+            };
+            if schedule.running.contains(&vm)
+                || (schedule.attempts.get(&vm)).is_some_and(|it| it.round == round)
+                || failure.is_some_and(|(at, pause)| at.elapsed() < pause)
+                || schedule.running_like(&work) >= free.min(STEPS_MAX)
+            {
+                continue;
+            }
+            let future = self.attempt(vm, work.clone()).map(move |it| (vm, it));
+            schedule.running.add_inline(vm, future.boxed());
+            schedule.attempts.insert(
+                vm,
+                Attempt {
+                    work,
+                    round,
+                    failure,
+                },
+            );
+        }
+        let is_ending = |it: &WantedVm| matches!(it.want, Want::Down { .. } | Want::Gone);
+        match vms.is_empty() && !want.iter().any(is_ending) {
+            true => IDLE,
+            false => SOON,
+        }
+    }
+
+    /// All that there is to do. A VM's most urgent work comes first.
+    fn work(&self, want: &[WantedVm], have: &[HaveVm]) -> Vec<(VmId, Work)> {
+        let mut steps = plan(want, have, Millis::now());
+        for &HaveVm { vm, generation, .. } in have {
+            let report = self.rtc_report(vm, generation);
+            steps.extend(report.map(|it| Step::Report(vm, generation, it)));
+        }
+        for (vm, generation) in self.agreed.read(|state| state.agents_unheard(self.host)) {
+            if self.hands.launcher.agent_answers(vm, generation) {
+                steps.push(Step::Report(vm, generation, VmReport::AgentAnswered));
+            }
+        }
+        // A new disk can wait long for its presence map.
+        steps.sort_by_key(|it| matches!(it, Step::Plug(..)));
+        let steps = steps.into_iter().map(|it| (it.vm(), Work::Step(it)));
+        let media = self.wrong_media().into_iter();
+        Vec::from_iter(steps.chain(media.map(|(vm, discs)| (vm, Work::Media(discs)))))
+    }
+
+    async fn attempt(&self, vm: VmId, work: Work) -> Result<(), RoundError> {
+        let step = match work {
+            Work::Media(discs) => return Ok(self.change_media(vm, discs).await?),
+            Work::Step(step) => step,
+        };
+        // These two repeat, and are logged where they take effect.
+        if !matches!(step, Step::Press(_) | Step::Launch(_)) {
+            info!(?step, "VM step");
+        }
+        match self.perform(step).await {
+            Err(RoundError::World(fault)) if passes(&fault) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Applies the disks' shares of pool limits, and removes the logs of VMs that have left.
+    fn upkeep(&self, want: &[WantedVm], have: &[HaveVm], swept: &Settled<Vec<VmId>>) {
+        for (vm, volume, limits) in self.agreed.read(|state| state.shares(self.host)) {
+            self.hands.launcher.limit_disk(vm, volume, limits);
+        }
+        let is_here = |vm| {
+            self.agreed.read(|state| {
+                state.vm(vm).is_some_and(|vm| {
+                    [Some(vm.host), vm.left_on, vm.migrations.destination()]
+                        .contains(&Some(self.host))
+                })
+            })
+        };
+        let mut vms = Vec::from_iter(want.iter().map(|it| it.vm));
+        vms.extend(have.iter().map(|it| it.vm));
+        if swept.remaining(&vms).is_none() {
+            self.hands.launcher.retain_outputs(is_here);
+            swept.record(vms);
+        }
+    }
+}
