@@ -63,9 +63,17 @@ impl Space {
     /// # Errors
     /// What the file system said.
     pub fn of(volumes: &Path) -> io::Result<Self> {
+        Self::of_first(volumes, usize::MAX)
+    }
+
+    /// Like [`Self::of`], but counts only what is promised to the first `files` files.
+    ///
+    /// # Errors
+    /// The folder could not be read.
+    pub fn of_first(volumes: &Path, files: usize) -> io::Result<Self> {
         let fs = rustix::fs::statvfs(volumes)?;
         let mut promised = 0_u64;
-        for entry in fs::read_dir(volumes)? {
+        for entry in fs::read_dir(volumes)?.take(files) {
             let metadata = match entry?.metadata() {
                 Ok(metadata) => metadata,
                 // Removed between the two calls.

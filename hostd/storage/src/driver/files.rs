@@ -12,7 +12,7 @@ use vmm::disk::qcow2::Format;
 
 use super::{Access, Chains, Definitions, DriverError, Fill, Object, PoolDriver, Result, Snapshot};
 use crate::error::at;
-use crate::file::{FileVolumes, Opener, list, open_locked, open_unlocked, remove_unused};
+use crate::file::{FileVolumes, Opener, open_locked, open_unlocked, remove_unused};
 use crate::{CopyPlan, Overlay, Progress, VolumePlan};
 
 fn overlay(snapshot: Snapshot) -> Overlay {
@@ -41,12 +41,8 @@ impl PoolDriver for FileVolumes {
     }
 
     fn list(&self) -> Result<Vec<Object>> {
-        let files = [list(&self.volumes, ".raw")?, list(&self.volumes, ".qcow2")?];
-        Ok(files
-            .iter()
-            .flatten()
-            .map(|file| Object::Volume(file.id))
-            .collect())
+        let files = self.find_volumes(&|_| false)?;
+        Ok(files.iter().map(|file| Object::Volume(file.id)).collect())
     }
 
     fn create(&self, volume: VolumeId, size_bytes: u64, fill: Option<Fill<'_>>) -> Result<()> {

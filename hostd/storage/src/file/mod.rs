@@ -69,6 +69,10 @@ mod shared_bases;
 mod tests;
 pub(crate) mod unfinished;
 
+/// How many files of a shared pool a check for space inspects, at a round trip each. The cluster
+/// has admitted the request against the sizes of all volumes.
+const INSPECTED_MAX: usize = 256;
+
 /// A folder of volumes.
 #[derive(Debug, Clone)]
 pub struct FileVolumes {
@@ -163,13 +167,12 @@ pub(super) fn list<Id: std::str::FromStr>(
             .to_str()
             .and_then(|name| name.strip_suffix(extension))
             .and_then(|name| name.parse().ok());
-        match (id, entry.metadata()) {
-            (Some(id), Ok(metadata)) => stored.push(Stored {
-                id,
-                size_bytes: metadata.len(),
-            }),
-            // Not ours, or gone meanwhile.
-            (None, _) | (_, Err(_)) => {}
+        // The file may have been removed meanwhile.
+        if let Some(id) = id
+            && let Ok(metadata) = entry.metadata()
+        {
+            let size_bytes = metadata.len();
+            stored.push(Stored { id, size_bytes });
         }
     }
     Ok(stored)
@@ -261,11 +264,43 @@ impl FileVolumes {
     /// # Errors
     /// What the file system said.
     pub fn space(&self) -> Result<Space, StorageError> {
-        let mut space = Space::of(&self.volumes).map_err(at("inspect", &self.volumes))?;
+        let files = if self.is_shared {
+            INSPECTED_MAX
+        } else {
+            usize::MAX
+        };
+        let mut space =
+            Space::of_first(&self.volumes, files).map_err(at("inspect", &self.volumes))?;
         if !self.has_reserve {
             space.free_bytes += space.reserve_bytes();
         }
         Ok(space)
+    }
+
+    /// Lists the complete volumes. Only those that `needs_size` selects are inspected, which on NFS
+    /// takes a round trip each. The others get size 0.
+    pub(crate) fn find_volumes(
+        &self,
+        needs_size: &dyn Fn(VolumeId) -> bool,
+    ) -> Result<Vec<Stored<VolumeId>>, StorageError> {
+        let (folder, mut found) = (&self.volumes, Vec::new());
+        for entry in fs::read_dir(folder).map_err(at("read", folder))? {
+            let entry = entry.map_err(at("read", folder))?;
+            let name = entry.file_name();
+            let parts = name.to_str().and_then(|name| name.split_once('.'));
+            if let Some((id, "raw" | "qcow2")) = parts
+                && let Ok(id) = id.parse()
+            {
+                let size_bytes = match needs_size(id).then(|| entry.metadata()) {
+                    None => 0,
+                    Some(Ok(metadata)) => metadata.len(),
+                    // Removed meanwhile.
+                    Some(Err(_)) => continue,
+                };
+                found.push(Stored { id, size_bytes });
+            }
+        }
+        Ok(found)
     }
 
     pub(super) fn raw_path(&self, volume: VolumeId) -> PathBuf {
@@ -488,13 +523,8 @@ impl Volumes for FileVolumes {
     }
 
     async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
-        let folder = self.volumes.clone();
-        blocking(move || {
-            let mut volumes = list(&folder, ".raw")?;
-            volumes.extend(list(&folder, ".qcow2")?);
-            Ok(volumes)
-        })
-        .await
+        let pool = self.clone();
+        blocking(move || pool.find_volumes(&|_| true)).await
     }
 
     async fn create(&self, plan: VolumePlan, progress: Progress) -> Result<(), Fault> {

@@ -55,8 +55,9 @@ const ASK_PATIENCE: Duration = Duration::from_secs(1);
 const CHECK_LIMIT: Duration = Duration::from_secs(4);
 /// How long a short call may take on a server that responds. Its caller's other work waits too.
 const ASK_LIMIT: Duration = Duration::from_secs(20);
-/// How many calls may wait for a server at a time; others wait for them.
-const THREADS_MAX: usize = 16;
+/// How many calls may wait for a server at a time; others wait for them. The steps of VMs must
+/// leave threads for the probe.
+const THREADS_MAX: usize = 64;
 /// The fault's code when a pool can not be used now and will be again.
 pub const AWAY: &str = "pool_away";
 
@@ -346,6 +347,18 @@ impl SharedPool {
         R: Send + 'static,
         F: Future<Output = Result<R, Fault>> + Send + 'static,
     {
+        self.ask_within(ASK_LIMIT, work).await
+    }
+
+    pub(crate) async fn ask_within<R, F>(
+        &self,
+        limit: Duration,
+        work: impl FnOnce(FileVolumes) -> F + Send + 'static,
+    ) -> Result<R, Fault>
+    where
+        R: Send + 'static,
+        F: Future<Output = Result<R, Fault>> + Send + 'static,
+    {
         // One who waited in vain is enough.
         if self.silent.load(Ordering::Relaxed) {
             return Err(silent());
@@ -353,7 +366,7 @@ impl SharedPool {
         let files = self.files().ok_or_else(not_there)?;
         tokio::select! {
             biased;
-            result = self.within(ASK_LIMIT, work(files.clone())) => result?,
+            result = self.within(limit, work(files.clone())) => result?,
             fault = self.unresponsive(files) => Err(fault),
         }
     }
@@ -365,7 +378,8 @@ impl SharedPool {
             tokio::time::sleep(ASK_PATIENCE).await;
             let files = files.clone();
             // An error is a response too.
-            let check = async { drop(blocking(move || files.space()).await) };
+            let request = move || Ok(rustix::fs::statvfs(&files.volumes).is_ok());
+            let check = async { drop(blocking(request).await) };
             if let Err(fault) = self.within(CHECK_LIMIT, check).await {
                 return fault;
             }

@@ -325,3 +325,20 @@ async fn a_cancelled_copy_leaves_no_file() {
     assert!(created.is_err());
     assert_eq!(files(), before);
 }
+
+#[test]
+fn a_large_shared_pool_is_listed_and_checked_without_inspecting_every_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let pool = FileVolumes::open_shared(folder.path(), folder.path()).unwrap();
+    let ids = Vec::from_iter((0..1000).map(|_| VolumeId::mint()));
+    for id in &ids {
+        let file = File::create(pool.raw_path(*id)).unwrap();
+        file.set_len(4096).unwrap();
+    }
+    let found = pool.find_volumes(&|id| id == ids[0]).unwrap();
+    assert_eq!(found.len(), ids.len());
+    let inspected = found.iter().filter(|it| it.size_bytes > 0);
+    assert!(inspected.map(|it| it.id).eq([ids[0]]));
+    let promised = pool.space().unwrap().promised_bytes;
+    assert_eq!(promised, INSPECTED_MAX as u64 * 4096);
+}

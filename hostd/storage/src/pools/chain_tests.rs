@@ -9,7 +9,7 @@ use super::*;
 use crate::file::overlays::tests::{SIZE, open};
 use crate::file::shared::tests::mounted;
 use crate::transfer::Transfers;
-use crate::{DiskLayers, Overlays, VolumePlan};
+use crate::{DiskLayers, Overlays, VolumePlan, Volumes};
 
 struct InPool(PoolId);
 

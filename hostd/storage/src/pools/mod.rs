@@ -28,7 +28,7 @@ use crate::mounts::{KernelMounts, Mounts};
 use crate::pools::block_pool::BlockPool;
 use crate::pools::moves::{Leftover, MovePlan};
 use crate::vm_state::checkpoints::CheckpointStore;
-use crate::{Overlay, Progress, Stored, Volumes};
+use crate::{Overlay, Progress, Stored};
 
 pub(crate) mod block_pool;
 pub(crate) mod clones;
@@ -205,7 +205,7 @@ pub trait Pools: Send + Sync + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// All volumes that are in a pool, complete.
+    /// All volumes that are in a pool, complete. Only this host's unseen volumes surely have a size.
     fn list_pool(
         &self,
         pool: PoolId,
@@ -536,7 +536,15 @@ impl Pools for HostVolumes {
         let alternates = self.alternates();
         let found = match self.pool(Some(pool))? {
             Pool::Devices(devices) => self.list_block(pool, &devices).await,
-            Pool::Folder(store) => on!(Ok::<_, Fault>(store), ask, files => files.list()),
+            Pool::Folder(store) => {
+                let unseen = self.places.query(|state| {
+                    let here = state.volumes().filter(|it| it.host == self.place.host);
+                    let unseen = here.filter(|it| it.is_unseen());
+                    Some(Vec::from_iter(unseen.map(|it| state.stored_id(it.id))))
+                });
+                let needs_size = move |id| unseen.as_ref().is_none_or(|it| it.contains(&id));
+                survey::scan(store, move |files| files.find_volumes(&needs_size)).await
+            }
         };
         self.current_volumes(found?, &alternates)
     }

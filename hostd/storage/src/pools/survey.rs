@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 use api::ids::{PoolId, VmId, VolumeId};
 use api::space::OVERCOMMIT_PERCENT_MIN;
@@ -16,6 +17,9 @@ use crate::error::{StorageError, at};
 use crate::file::{FileVolumes, blocking};
 use crate::space::{self, Space};
 use crate::vm_state::firmware::write_or_remove;
+
+/// Enough for 100,000 files at 5 ms. A server that stops responding ends the wait in seconds.
+const SCAN_LIMIT: Duration = Duration::from_secs(1200);
 
 /// What a pool holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -69,7 +73,7 @@ impl Survey {
 impl FileVolumes {
     fn survey(&self) -> Result<Survey, StorageError> {
         let mut survey = Survey {
-            space: Some(self.space()?),
+            space: Some(Space::of(&self.volumes).map_err(at("inspect", &self.volumes))?),
             ..Survey::default()
         };
         let folder = &self.volumes;
@@ -115,6 +119,20 @@ impl FileVolumes {
     }
 }
 
+/// Runs work that grows with the number of files, so that its duration does not indicate an outage.
+pub(super) async fn scan<R: Send + 'static>(
+    store: Store,
+    work: impl FnOnce(&FileVolumes) -> Result<R, StorageError> + Send + 'static,
+) -> Result<R, Fault> {
+    match store {
+        Store::Own(files) => blocking(move || work(&files)).await,
+        Store::Shared(pool) => {
+            pool.ask_within(SCAN_LIMIT, |files| blocking(move || work(&files)))
+                .await
+        }
+    }
+}
+
 async fn briefly<R: Send + 'static>(
     store: Store,
     work: impl FnOnce(&FileVolumes) -> Result<R, StorageError> + Send + 'static,
@@ -128,7 +146,7 @@ async fn briefly<R: Send + 'static>(
 impl HostVolumes {
     pub(super) async fn survey_pool(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
         let survey = match self.pool(pool)? {
-            Pool::Folder(store) => briefly(store, FileVolumes::survey).await?,
+            Pool::Folder(store) => scan(store, FileVolumes::survey).await?,
             Pool::Devices(devices) => {
                 let used = devices.survey(|driver| driver.volume_usage()).await?;
                 Survey {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::file::shared::tests::mounted;
-use crate::{Overlays, VolumePlan};
+use crate::{Overlays, VolumePlan, Volumes};
 use api::ids::HostId;
 use api::pools::PoolKind;
 use api::units::Percent;
