@@ -36,11 +36,16 @@ const BACKUP_VERSIONS: [&str; 2] = ["4.1", "4.0"];
 /// - `hard`: a request waits for its server, however long that is away. A guest's disk is slow then, not broken.
 /// - `timeo`, `retrans`: a connection that is silent for half a minute is made anew.
 /// - `lookupcache=pos`, `acdirmin`, `acdirmax`: what another host has made or removed is seen at once.
-const OPTIONS: &str = "sec=sys,hard,timeo=100,retrans=3,lookupcache=pos,acdirmin=0,acdirmax=0";
+/// - `nconnect`: all VMs of the host share these connections.
+const OPTIONS: &str =
+    "sec=sys,hard,nconnect=4,timeo=100,retrans=3,lookupcache=pos,acdirmin=0,acdirmax=0";
 /// For backup targets. With `soft`, a request to a lost server fails instead of waiting for ever.
 /// That is safe because a repository's files are synced before they get their names.
 const BACKUP_OPTIONS: &str =
     "sec=sys,soft,timeo=200,retrans=2,lookupcache=pos,acdirmin=0,acdirmax=0";
+/// The parameter for the requests in flight to one server, and its value. The kernel's default is
+/// 64, and a server may grant fewer.
+const SLOTS: (&str, &str) = ("/sys/module/nfs/parameters/max_session_slots", "256");
 /// Who this host is for servers; read by the kernel at the first mount.
 const IDENTITY: &str = "/sys/module/nfs/parameters/nfs4_unique_id";
 
@@ -92,6 +97,7 @@ fn introduce(host: HostId) -> io::Result<()> {
             .args(["-q", "--", "nfsv4"])
             .status();
     }
+    fs::write(SLOTS.0, SLOTS.1)?;
     fs::write(IDENTITY, host.to_string())
 }
 

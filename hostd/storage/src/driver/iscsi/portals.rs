@@ -378,6 +378,8 @@ pub(super) fn record_path(target: &str, address: SocketAddr) -> Result<PathBuf> 
 fn record(old: &str, settings: &Iscsi, is_multipath: bool) -> String {
     let ours = [
         "node.session.auth.",
+        "node.session.cmds_max",
+        "node.session.queue_depth",
         "node.session.initial_login_retry_max",
         "node.session.timeo.replacement_timeout",
         "node.conn[0].timeo.login_timeout",
@@ -389,6 +391,8 @@ fn record(old: &str, settings: &Iscsi, is_multipath: bool) -> String {
     record += "\nnode.session.initial_login_retry_max = 1\nnode.conn[0].timeo.login_timeout = 10\n";
     // During an outage, requests wait for the target instead of failing.
     record += "node.session.timeo.replacement_timeout = -1\n";
+    // All VMs of a shared LUN use one queue. The defaults are 128 per session and 32 per LUN.
+    record += "node.session.cmds_max = 512\nnode.session.queue_depth = 128\n";
     if is_multipath {
         record += FAST_PINGS;
     }
@@ -413,6 +417,7 @@ mod tests {
         let new = "node.name = iqn\nnode.conn[0].timeo.noop_out_timeout = 5\n";
         let first = record(new, &chap, true);
         assert!(first.starts_with("node.name = iqn\n") && first.contains(FAST_PINGS));
+        assert!(first.contains("cmds_max = 512\nnode.session.queue_depth = 128\n"));
         assert!(first.ends_with("node.session.auth.password = old\n"));
         assert_eq!(record(&first, &plain, false), record(new, &plain, false));
     }
