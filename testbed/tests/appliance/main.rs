@@ -21,6 +21,7 @@ mod hardware;
 mod host_encryption;
 mod install;
 mod large_sectors;
+mod large_vm;
 mod lvm_disks;
 mod memory_tier;
 mod migration;

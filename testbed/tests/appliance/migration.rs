@@ -8,7 +8,7 @@ mod faults;
 mod figures;
 pub mod fixture;
 mod linux;
-mod lvm;
+pub mod lvm;
 pub mod terraform;
 mod workload;
 

@@ -398,3 +398,24 @@ fn a_read_only_disk_moves_without_a_write() {
         .unwrap();
     assert!(content(&mut *guest).starts_with(b"new"));
 }
+
+#[test]
+#[ignore = "measurement"]
+fn figures_of_moving_1_gib_in_10_tib() {
+    for gib in [1_u64, 10 << 10, 1, 10 << 10] {
+        let [from, to] = [LAYOUTS[0]; 2].map(Volume::new);
+        for volume in [&from, &to] {
+            volume.top.as_file().set_len(gib << 30).unwrap();
+        }
+        let ((mut guest, handle), data) = (from.open(), vec![1; 1 << 20]);
+        for extent in 0..1024 {
+            write(&mut *guest, extent * (gib << 20), &data).unwrap();
+        }
+        handle.flush().unwrap();
+        let started = std::time::Instant::now();
+        let pause = || std::thread::sleep(std::time::Duration::from_millis(5));
+        let moving = synchronized(&handle, &to, pause);
+        println!("1 GiB in {gib} GiB: {:.2?}", started.elapsed());
+        assert_eq!(moving.status().bytes_total, 1 << 30);
+    }
+}

@@ -181,3 +181,25 @@ fn figures_of_an_unchanged_backup_by_repository_size() {
         }
     }
 }
+
+#[test]
+#[ignore = "measurement"]
+fn figures_of_backing_up_1_gib_in_10_tib() {
+    let source = Generated(noise(1, MIB / 2));
+    for gib in [1, 10 << 10, 1, 10 << 10] {
+        let (fixture, size) = (Fixture::new(), gib << 30);
+        let mut request = request(&source, size);
+        // 1,024 extents of 1 MiB, evenly spread.
+        let stride = size as u64 / 1024;
+        let gap = |number: u64| number * stride + CHUNK_BYTES..(number + 1) * stride;
+        request.disks[0].zero = (0..1024).map(gap).collect();
+        let backup = || fixture.repository.backup(&request, &Progress::default());
+        let stats = timed(&format!("1 GiB in {gib} GiB"), backup).unwrap().stats;
+        assert_eq!(stats.read_bytes >> 20, 1024);
+    }
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    println!(
+        "{}",
+        status.lines().find(|it| it.starts_with("VmHWM")).unwrap()
+    );
+}
