@@ -98,6 +98,9 @@ pub struct InstallStatus {
     pub disks: Vec<DiskInfo>,
     /// Installer state.
     pub phase: InstallPhase,
+    /// Whether the machine booted in 64-bit UEFI mode, which the installed system needs.
+    #[serde(default)]
+    pub uefi: bool,
     /// Whether a seed that appears now would start an unattended install.
     #[serde(default)]
     pub awaits_seed: bool,

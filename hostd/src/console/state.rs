@@ -262,6 +262,9 @@ impl State {
     pub(super) fn switch(&mut self, key: Key) {
         let screen = match (key, self.is_installer()) {
             (Key::Back, true) => Screen::InstallDisks,
+            (Key::Char('l'), true) => Screen::Logs,
+            (Key::Char('n'), true) => Screen::Network,
+            (Key::Char('r'), true) => Screen::Power,
             (Key::Back, false) => Screen::Status,
             (Key::Char(digit @ '1'..='9'), false) => TABS[digit as usize - '1' as usize].1.clone(),
             _ => return,
@@ -298,7 +301,7 @@ impl State {
             return;
         }
         let rows = disks.len();
-        self.move_selection(key, rows);
+        self.navigate(key, rows);
     }
 
     fn on_key_confirm(&mut self, key: Key) -> Option<Action> {
@@ -436,6 +439,7 @@ mod tests {
             version: "0.1.0".into(),
             disks: vec![disk],
             phase: InstallPhase::Waiting,
+            uefi: true,
             awaits_seed: false,
         }));
         state

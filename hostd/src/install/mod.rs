@@ -21,6 +21,7 @@ mod existing;
 pub mod fetch;
 pub(crate) mod grow;
 pub mod iso;
+mod listing;
 pub mod medium;
 pub mod perform;
 pub mod plan;
@@ -129,6 +130,7 @@ struct Inner {
     published: OnceLock<String>,
     phase: watch::Sender<InstallPhase>,
     awaits_seed: AtomicBool,
+    listing: Mutex<listing::Listing>,
     /// Held from `start`'s check to the end of the install: there is one at a time.
     running: Arc<Mutex<bool>>,
 }
@@ -142,19 +144,24 @@ impl Installer {
                 published: OnceLock::new(),
                 phase: watch::Sender::new(InstallPhase::Waiting),
                 awaits_seed: AtomicBool::new(true),
+                listing: Mutex::default(),
                 running: Arc::default(),
             }),
         }
     }
 
-    /// Version, disks, phase. Reads the edges of every disk.
+    /// Version, disks, phase.
     pub async fn status(&self) -> InstallStatus {
         let inner = self.inner.clone();
-        let disks = spawn_blocking(move || inventory::disks(&inner.environment.roots));
+        let has_failed = matches!(*inner.phase.borrow(), InstallPhase::Failed { .. });
+        let disks = spawn_blocking(move || {
+            hostd_sys::lock(&inner.listing).get(&inner.environment.roots, has_failed)
+        });
         InstallStatus {
             version: self.inner.environment.version.clone(),
             disks: disks.await.unwrap_or_default(),
             phase: self.inner.phase.borrow().clone(),
+            uefi: bootable::is_uefi(&self.inner.environment.roots),
             awaits_seed: self.inner.awaits_seed.load(Ordering::SeqCst),
         }
     }

@@ -623,7 +623,7 @@ async fn from_medium_and_seed_to_an_installed_disk_that_is_found_again() {
         [
             ("nvme0n1", "blank"),
             ("vdb", "blank"),
-            ("vdc", "FAT file system")
+            ("vdc", "seed volume, FAT file system")
         ]
     );
     let found = seed::SeedPlace::find(&machine.roots, &Cmdline::default())

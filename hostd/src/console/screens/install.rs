@@ -2,30 +2,62 @@
 
 use api::hosts::DiskInfo;
 use api::install::InstallPhase;
+use api::units::Millis;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Stylize as _;
 use ratatui::text::Line;
-use ratatui::widgets::{Block, Gauge, Paragraph, Row, Table, Wrap};
+use ratatui::widgets::{Block, Gauge, Paragraph, Row, Table, TableState, Wrap};
 
-use super::{reversed, size};
+use super::{labelled, reversed, size};
 use crate::console::state::State;
-use crate::host::drivers::NO_DRIVER;
 use crate::host::firmware_raid;
+use crate::host::system::NO_VIRTUALIZATION;
+use crate::host::time::utc;
 
-/// Lists the controllers without a driver, whose disks are missing. Returns the remaining area.
-fn draw_missing_drivers(state: &State, frame: &mut Frame<'_>, area: Rect) -> Rect {
-    let mut conditions = state.system.iter().flat_map(|system| &system.conditions);
-    let Some(missing) = conditions.find(|condition| condition.code == NO_DRIVER) else {
+/// What the kernel leaves of 2 GiB.
+const MEMORY_MIB_MIN: u64 = 1800;
+
+/// Summarizes the machine and its problems. Returns the remaining area.
+fn draw_checks(state: &State, frame: &mut Frame<'_>, area: Rect) -> Rect {
+    let (Some(system), Some(install)) = (&state.system, &state.install) else {
         return area;
     };
-    let [rest, bottom] = Layout::vertical([Constraint::Min(3), Constraint::Length(3)]).areas(area);
-    let warning = Paragraph::new(format!("Warning: {}", missing.cause));
-    frame.render_widget(warning.wrap(Wrap { trim: true }), bottom);
+    let yes = |is_met| if is_met { "yes" } else { "NO" };
+    let kvm = yes(system
+        .conditions
+        .iter()
+        .all(|it| it.code != NO_VIRTUALIZATION));
+    let (uefi, secure, tpm) = (yes(install.uefi), yes(system.secure_boot), yes(system.tpm));
+    let (memory, now) = (system.memory_total, utc(Millis::now()).replace('T', " "));
+    let address = state.network.address.as_deref().unwrap_or("none");
+    let mut lines = vec![
+        format!("UEFI {uefi}   Secure Boot {secure}   Virtualization {kvm}   TPM 2.0 {tpm}").into(),
+        format!("Memory {memory}   Clock {now:.16} UTC   Address {address}").into(),
+    ];
+    let mut warn = |text: &str| lines.extend(labelled("Warning: ".light_red(), text, area));
+    if !install.uefi {
+        warn("installing needs UEFI; turn off legacy BIOS mode (CSM)");
+    }
+    if memory.0 < MEMORY_MIB_MIN {
+        warn("a host needs at least 2 GiB of memory");
+    }
+    for problem in &system.conditions {
+        warn(&format!("{}; {}", problem.cause, problem.next));
+    }
+    let height = (lines.len() as u16 + 2).min(area.height.saturating_sub(9));
+    let [top, rest] =
+        Layout::vertical([Constraint::Length(height), Constraint::Min(0)]).areas(area);
+    let mut block = Block::bordered().title(" This machine ");
+    if install.awaits_seed {
+        block = block.title_bottom(" Waiting for a seed until a key is pressed ");
+    }
+    frame.render_widget(Paragraph::new(lines).block(block), top);
     rest
 }
 
 pub(super) fn draw_disks(state: &State, frame: &mut Frame<'_>, area: Rect) {
-    let area = draw_missing_drivers(state, frame, area);
+    let area = draw_checks(state, frame, area);
     let block = Block::bordered().title(" Install: choose the disk ");
     let disks = state
         .install
@@ -40,18 +72,13 @@ pub(super) fn draw_disks(state: &State, frame: &mut Frame<'_>, area: Rect) {
         );
         return;
     }
-    let rows = disks.iter().enumerate().map(|(index, disk)| {
-        let row = Row::new([
+    let rows = disks.iter().map(|disk| {
+        Row::new([
             disk.name.clone(),
             size(disk.size_bytes),
             disk.serial.clone(),
             disk.content.clone(),
-        ]);
-        if index == state.selected {
-            row.style(reversed())
-        } else {
-            row
-        }
+        ])
     });
     let widths = [
         Constraint::Length(10),
@@ -65,7 +92,9 @@ pub(super) fn draw_disks(state: &State, frame: &mut Frame<'_>, area: Rect) {
     frame.render_widget(block, area);
     let [table, chosen] =
         Layout::vertical([Constraint::Min(2), Constraint::Length(4)]).areas(inner);
-    frame.render_widget(Table::new(rows, widths).header(head), table);
+    let list = Table::new(rows, widths).header(head);
+    let mut position = TableState::default().with_selected(state.selected);
+    frame.render_stateful_widget(list.row_highlight_style(reversed()), table, &mut position);
     if let Some(disk) = disks.get(state.selected) {
         let mut about = format!("{}  {}: {}", disk.name, label(disk), disk.content);
         if disk.content.starts_with(firmware_raid::MEMBER) {
@@ -165,6 +194,57 @@ mod tests {
     use api::install::InstallStatus;
 
     #[test]
+    fn the_first_screen_checks_the_machine_scrolls_and_leads_to_other_screens() {
+        use crate::console::action::Action;
+        use crate::console::keys::Key;
+        let mut system = super::super::status::tests::system();
+        system.mode = api::system::Mode::Install;
+        system.memory_total = api::units::Mib(900);
+        system.conditions = vec![api::condition::Condition {
+            code: NO_VIRTUALIZATION.into(),
+            cause: "no VT-x".into(),
+            since: Millis(0),
+            next: "enable it".into(),
+        }];
+        let disk = |number| DiskInfo {
+            name: format!("nvme{number}n1"),
+            ..DiskInfo::default()
+        };
+        let mut state = State::default();
+        state.on(Event::System(Box::new(system)));
+        state.on(Event::Install(InstallStatus {
+            version: "0.1.0".into(),
+            disks: (0..25).map(disk).collect(),
+            phase: InstallPhase::Waiting,
+            uefi: false,
+            awaits_seed: true,
+        }));
+        for _ in 0..24 {
+            assert_eq!(state.on_key(Key::Down), Some(Action::SeedCancel));
+        }
+        let text = rendered(&state);
+        for expected in [
+            "legacy BIOS",
+            "Virtualization NO",
+            "no VT-x; enable it",
+            "2 GiB",
+            "nvme24n1   0 B",
+        ] {
+            assert!(text.contains(expected), "no `{expected}` in\n{text}");
+        }
+        for (key, screen) in [
+            ('l', Screen::Logs),
+            ('n', Screen::Network),
+            ('r', Screen::Power),
+        ] {
+            state.on_key(Key::Char(key));
+            assert_eq!(state.screen, screen);
+            state.on_key(Key::Back);
+            assert_eq!(state.screen, Screen::InstallDisks);
+        }
+    }
+
+    #[test]
     fn a_firmware_raid_member_is_explained_and_cannot_be_chosen() {
         let mut state = State {
             screen: Screen::InstallDisks,
@@ -178,6 +258,7 @@ mod tests {
                 ..DiskInfo::default()
             }],
             phase: InstallPhase::Waiting,
+            uefi: true,
             awaits_seed: false,
         }));
         state.on_key(crate::console::keys::Key::Enter);
@@ -206,6 +287,7 @@ mod tests {
             version: "0.1.0".into(),
             disks: vec![disk],
             phase,
+            uefi: true,
             awaits_seed: false,
         }));
         let text = rendered(&state);

@@ -103,7 +103,9 @@ fn title_line(state: &State) -> Line<'static> {
 fn help_line(screen: &Screen) -> &'static str {
     match screen {
         Screen::Waiting | Screen::InstallProgress => "",
-        Screen::InstallDisks => " ↑↓ choose   Enter install onto this disk",
+        Screen::InstallDisks => {
+            " ↑↓ choose   Enter install onto this disk   n network   l log   r restart"
+        }
         Screen::InstallConfirm { .. } => " type the disk's name, then Enter   Esc back",
         Screen::Network => {
             " Tab next field   Space DHCP/static   ? list NICs   Enter apply   Esc back"

@@ -177,3 +177,28 @@ fn the_data_partition_grows_only_into_unused_space() {
     plan.table.partitions.push(foreign);
     assert!(!grow::extend_table(&enlarged(&FakeMachine::new(), &plan)).unwrap());
 }
+
+#[tokio::test]
+async fn two_paths_are_listed_once_and_an_idle_installer_reads_no_disk() {
+    let machine = FakeMachine::new();
+    let paths = ["sda", "sdb"].map(|name| machine.disk(name, DISK_LEN_MIN, "S-1"));
+    let installer = machine.installer();
+    let contents = async || {
+        Vec::from_iter(
+            installer
+                .status()
+                .await
+                .disks
+                .into_iter()
+                .map(|it| it.content),
+        )
+    };
+    assert_eq!(contents().await, ["blank, also seen as sdb"]);
+    for path in paths {
+        write(&path, 0, b"data");
+    }
+    assert_eq!(contents().await, ["blank, also seen as sdb"]);
+    let error = installer.start(request("sda", None)).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::ConsentRequired);
+    assert_eq!(contents().await, ["unknown data, also seen as sdb"]);
+}

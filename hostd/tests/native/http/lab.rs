@@ -701,6 +701,7 @@ impl InstallerApi for FakeInstaller {
                 version: "0.0.0-test".to_owned(),
                 disks: Vec::new(),
                 phase: InstallPhase::Waiting,
+                uefi: true,
                 awaits_seed: false,
             })
         })
