@@ -18,7 +18,9 @@ pub(crate) const CLASS: &str = "/sys/class/net";
 /// omit the location.
 const FILE: &str = "nic-names";
 /// Drivers that the last release without stable names lacked.
-const NEWER_DRIVERS: [&str; 6] = ["be2net", "bnx2", "enic", "qede", "r8152", "sfc"];
+const NEWER_DRIVERS: [&str; 9] = [
+    "amd-xgbe", "be2net", "bnx2", "cxgb4", "enic", "ionic", "qede", "r8152", "sfc",
+];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
