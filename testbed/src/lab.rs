@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-pub use self::appliance::{Access, Appliance};
-pub(crate) use self::appliance::{healthy, send_image, set_up};
+pub use self::appliance::{Access, Appliance, set_up};
+pub(crate) use self::appliance::{healthy, send_image};
 pub(crate) use self::direct_boot::direct_arguments;
 pub use self::direct_boot::{direct, direct_boot};
 pub use self::harness::{lab_test, lab_test_within};

@@ -31,9 +31,9 @@ use crate::secure_boot::{self, Swtpm};
 use crate::serial::Serial;
 
 /// UEFI firmware of the `ovmf` package.
-pub(crate) const FIRMWARE_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
+pub const FIRMWARE_CODE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 /// The variables it begins with.
-pub(crate) const FIRMWARE_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
+pub const FIRMWARE_VARIABLES: &str = "/usr/share/OVMF/OVMF_VARS_4M.fd";
 
 /// How a machine comes up.
 #[derive(Debug, Clone)]
@@ -153,8 +153,8 @@ pub struct MachineConfig {
     pub boots_from_network: bool,
     /// What its own network has machines boot that have nothing: a URL.
     pub published: Option<String>,
-    /// Plugged into [`netboot::TAP`] of this network namespace instead; nothing leads in. Its firmware boots from there when no disk does.
-    pub namespace: Option<String>,
+    /// Plugged into this port of a [`netboot::BootNetwork`] instead. Its firmware boots from there when no disk does.
+    pub namespace: Option<(String, u8)>,
     /// What its firmware is told, by the names that it has for it.
     pub firmware_options: Vec<(String, String)>,
     /// The port of an NFS server of ours that it reaches at [`nfs::ADDRESS`]; a machine with a cable by its network.
@@ -252,7 +252,7 @@ impl Machine {
         let sockets = tempfile::Builder::new().prefix("lab-").tempdir()?;
         let mut command = match &config.namespace {
             None => process::mortal(qemu::program()),
-            Some(namespace) => {
+            Some((namespace, _)) => {
                 let mut command = process::mortal("ip");
                 command.args(["netns", "exec", namespace]);
                 command.arg(qemu::program());
@@ -630,10 +630,9 @@ fn network_arguments(config: &MachineConfig, forwards: &[(u16, u16)]) -> Vec<Str
     let own_mac = "52:54:00:6c:71:78".to_owned();
     let (net, mac) = match (&config.cable, &config.namespace) {
         (Some(cable), _) => (cable.netdev("net"), cable.mac()),
-        (None, Some(_)) => {
-            let tap = netboot::TAP;
-            let net = format!("tap,id=net,ifname={tap},script=no,downscript=no");
-            (net, own_mac)
+        (None, Some((_, port))) => {
+            let net = format!("tap,id=net,ifname=tap{port},script=no,downscript=no");
+            (net, netboot::mac(*port))
         }
         (None, None) => {
             let restrict = if config.outside { "off" } else { "on" };
@@ -652,8 +651,8 @@ fn network_arguments(config: &MachineConfig, forwards: &[(u16, u16)]) -> Vec<Str
     let boot = match (config.boots_from_network, &config.namespace) {
         // By the iPXE that QEMU's cards bring.
         (true, _) => "bootindex=50",
-        // By the firmware's own driver.
-        (false, Some(_)) => "romfile=,bootindex=50",
+        // By the firmware's own driver. Any further NIC gets a lower slot.
+        (false, Some(_)) => "romfile=,bootindex=50,addr=0x10",
         (false, None) => "romfile=",
     };
     let device = format!("{card},netdev=net,mac={mac},{boot}");

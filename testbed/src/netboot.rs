@@ -2,17 +2,21 @@
 //!
 //! Unlike QEMU's user network it answers as a real one does, to firmware that asks by PXE or by HTTP boot. It needs root.
 
-use std::fs;
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::{fs, io, thread};
 
 use anyhow::{Context, Result, ensure};
+use rustix::thread::move_into_link_name_space;
 
 use crate::process;
 
 const EXAMPLE: &str = include_str!("../../pxe/dnsmasq.example.conf");
-/// Where a machine is plugged in.
-pub const TAP: &str = "tap0";
+/// The number of machines that can be plugged in.
+const PORTS: u8 = 3;
+const BRIDGE: &str = "switch";
 /// As the example has it.
 const SERVER: &str = "192.0.2.1";
 
@@ -20,6 +24,11 @@ const SERVER: &str = "192.0.2.1";
 pub struct BootNetwork {
     namespace: String,
     servers: Vec<Child>,
+}
+
+/// The MAC address of the machine on a port.
+pub fn mac(port: u8) -> String {
+    format!("52:54:00:6c:71:a{port}")
 }
 
 fn ip(arguments: &str) -> Result<()> {
@@ -30,8 +39,8 @@ fn ip(arguments: &str) -> Result<()> {
 }
 
 impl BootNetwork {
-    /// Publishes what is in a folder.
-    pub fn start(folder: &Path) -> Result<Self> {
+    /// Publishes what is in a folder. `options` are further lines for dnsmasq.
+    pub fn start(folder: &Path, options: &str) -> Result<Self> {
         let namespace = format!("lqx-boot-{}", std::process::id());
         ip(&format!("netns add {namespace}"))?;
         let mut network = Self {
@@ -41,16 +50,22 @@ impl BootNetwork {
         let namespace = &network.namespace;
         for arguments in [
             "link set lo up".to_owned(),
-            format!("tuntap add dev {TAP} mode tap"),
-            format!("addr add {SERVER}/24 dev {TAP}"),
-            format!("link set {TAP} up"),
+            format!("link add {BRIDGE} address 52:54:00:6c:71:01 type bridge"),
+            format!("addr add {SERVER}/24 dev {BRIDGE}"),
+            format!("link set {BRIDGE} up"),
         ] {
             ip(&format!("-n {namespace} {arguments}"))?;
+        }
+        for port in 0..PORTS {
+            ip(&format!("-n {namespace} tuntap add dev tap{port} mode tap"))?;
+            ip(&format!(
+                "-n {namespace} link set tap{port} master {BRIDGE} up"
+            ))?;
         }
         let published = folder.display().to_string();
         let mut settings = EXAMPLE.to_owned();
         for (example, ours) in [
-            ("interface=eth1", format!("interface={TAP}")),
+            ("interface=eth1", format!("interface={BRIDGE}")),
             ("/srv/limiquantix/pxe", published.clone()),
         ] {
             ensure!(settings.contains(example), "the example has no `{example}`");
@@ -58,6 +73,7 @@ impl BootNetwork {
         }
         // Root may read the folder, and nothing is kept.
         settings.push_str("user=root\npid-file=\nleasefile-ro\n");
+        settings.push_str(options);
         let file = folder.join("dnsmasq.conf");
         fs::write(&file, settings)?;
         let settings = format!("--conf-file={}", file.display());
@@ -70,6 +86,29 @@ impl BootNetwork {
     /// Its name, for [`crate::machine::MachineConfig::namespace`].
     pub fn namespace(&self) -> String {
         self.namespace.clone()
+    }
+
+    /// A local address that leads to `target` in this network, until the test ends.
+    pub fn forward(&self, target: String) -> Result<String> {
+        let namespace = fs::File::open(format!("/run/netns/{}", self.namespace))?;
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let address = listener.local_addr()?.to_string();
+        thread::spawn(move || -> io::Result<()> {
+            move_into_link_name_space(namespace.as_fd(), None)?;
+            loop {
+                let (near, _) = listener.accept()?;
+                let Ok(far) = TcpStream::connect(&target) else {
+                    continue;
+                };
+                for (mut from, mut to) in [(near.try_clone()?, far.try_clone()?), (far, near)] {
+                    thread::spawn(move || {
+                        drop(io::copy(&mut from, &mut to));
+                        to.shutdown(Shutdown::Write)
+                    });
+                }
+            }
+        });
+        Ok(address)
     }
 
     fn serve(&mut self, command: &[&str]) -> Result<()> {

@@ -159,7 +159,7 @@ impl Appliance {
 }
 
 /// Creates the first administrator and signs in.
-pub(crate) async fn set_up(api: &Client, facts: Facts) -> Result<Access> {
+pub async fn set_up(api: &Client, facts: Facts) -> Result<Access> {
     let password = "correct horse battery".to_owned();
     let request = SetupRequest {
         token: Secret(facts.setup_token),

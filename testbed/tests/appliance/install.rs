@@ -258,7 +258,7 @@ fn firmware_boots_from_a_network_and_the_machine_installs_itself() -> Result<()>
         )?;
         let seed = "[install]\ndisk = \"lab-disk-0\"\n";
         std::fs::write(published.join("seed.toml"), seed)?;
-        let network = BootNetwork::start(&published)?;
+        let network = BootNetwork::start(&published, "")?;
         // Firmware tries PXE first, if it may.
         for (way, may_pxe, says) in [
             ("pxe", "y", "Start PXE over IPv4"),
@@ -268,7 +268,7 @@ fn firmware_boots_from_a_network_and_the_machine_installs_itself() -> Result<()>
             let disk = lab.file(&format!("{way}.raw"));
             media::blank(&disk, DISK_BYTES)?;
             let mut config = MachineConfig::new(way, Boot::Firmware).disk(&disk);
-            config.namespace = Some(network.namespace());
+            config.namespace = Some((network.namespace(), 0));
             let options = ["IPv4", "IPv6"].map(|protocol| {
                 let name = format!("opt/org.tianocore/{protocol}PXESupport");
                 (name, may_pxe.to_owned())

@@ -16,6 +16,7 @@ mod disaster;
 mod encryption;
 mod failover;
 mod first_day;
+mod first_server;
 mod footprint;
 mod hardware;
 mod host_encryption;
