@@ -74,3 +74,28 @@ fn a_script_rotates_its_saved_token_and_learns_of_a_shortened_lifetime() {
     lab.ok("token set ci --renewable false");
     lab.prints(1, "--appliance ci token rotate", "not allowed to renew");
 }
+
+#[test]
+fn only_a_user_who_may_configure_a_vm_reverts_its_hardware() {
+    let lab = Lab::start(1);
+    let (address, fingerprint) = (lab.cluster.hosts[0].address, lab.cluster.fingerprint);
+    lab.spawn("user create ann --role none --password-stdin")
+        .input("long password\n")
+        .exits(0);
+    lab.ok("role create reverter vm_snapshot vm_power");
+    lab.ok("grant create reverter --user ann --project default");
+    lab.ok("vm create web --memory 64M --disk-size 8M");
+    lab.ok("vm snapshot create web first");
+    lab.ok("vm set web --memory 128M");
+    let login = format!("login {address} --fingerprint {fingerprint} --as own --password-stdin");
+    lab.spawn(&format!("{login} --user ann"))
+        .input("long password\n")
+        .exits(0);
+
+    lab.prints(1, "vm snapshot revert web first --hardware", "vm_configure");
+    lab.ok("vm snapshot revert web first");
+    assert_eq!(lab.json("vm show web")["memory"], 128);
+    lab.ok("--appliance dev-1 role set reverter --add vm_configure");
+    lab.ok("vm snapshot revert web first --hardware");
+    assert_eq!(lab.json("vm show web")["memory"], 64);
+}
