@@ -39,6 +39,8 @@ use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
 pub(crate) const NO_KVM: &str = "no-kvm";
 /// A host whose directory has this file abandons an idle upload after a second.
 const SHORT_UPLOADS: &str = "short-uploads";
+/// A cluster whose directory has this file uses five times the Raft timeouts and leases.
+const SLOW_RAFT: &str = "slow-raft";
 const LOG_LINES: usize = 10_000;
 /// Unoptimised futures need more than the default stack.
 const STACK_BYTES: usize = 16 << 20;
@@ -355,6 +357,8 @@ impl Runner {
         if self.dir.join(NO_KVM).exists() {
             (inventory.kvm, inventory.cpu_models) = (false, Vec::new());
         }
+        let is_slow = self.dir.with_file_name(SLOW_RAFT).exists();
+        let election = Duration::from_secs(if is_slow { 5 } else { 1 });
         let config = DaemonConfig {
             state: self.dir.join("state"),
             data: self.dir.join("data"),
@@ -371,8 +375,8 @@ impl Runner {
                 true => Duration::from_secs(1),
                 false => Duration::from_hours(24),
             },
-            heartbeat: Duration::from_millis(250),
-            election: Duration::from_secs(1),
+            heartbeat: election / 4,
+            election,
             shutdown: self.power_off.child_token(),
         };
         let launcher = boot.launcher.clone();

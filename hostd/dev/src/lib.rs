@@ -33,7 +33,7 @@ pub use self::host::DevHost;
 
 /// The administrator's user name.
 pub const ADMIN: &str = "admin";
-const HOSTS_MAX: usize = 9;
+const HOSTS_MAX: usize = 32;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cluster. Dropping it stops the hosts and keeps their files.

@@ -21,7 +21,7 @@ struct Options {
     /// Directory for the cluster's files; an existing cluster is resumed
     #[arg(long)]
     dir: PathBuf,
-    /// Number of hosts, 1 to 9
+    /// Number of hosts, 1 to 32
     #[arg(long, default_value_t = 3)]
     hosts: usize,
     /// Serve the dashboard from this directory

@@ -18,6 +18,7 @@ mod failover;
 mod first_day;
 mod first_server;
 mod footprint;
+mod full_host;
 mod hardware;
 mod host_encryption;
 mod install;

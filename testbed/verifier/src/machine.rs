@@ -78,6 +78,12 @@ pub fn halt() {
     unsafe { asm!("sti", "hlt", "cli") }
 }
 
+/// Stops the timer permanently.
+pub fn stop_timer() {
+    // SAFETY: an initial count of 0 only stops the APIC timer (Intel SDM 3A §12.5.4).
+    unsafe { asm!("wrmsr", in("ecx") 0x838, in("eax") 0, in("edx") 0, options(nostack)) }
+}
+
 /// Declares how much RAM the VM has from address 0.
 pub fn set_ram(mib: usize) {
     RAM_BYTES.store(mib << 20, Relaxed);

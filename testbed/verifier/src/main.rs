@@ -2,7 +2,8 @@
 //!
 //! It boots by PVH, has about 4 MiB of RAM in use, and halts whenever it waits. The kernel argument
 //! `ip=ADDRESS` starts a TCP server that takes the same requests as the serial port, and
-//! `memory=MIB` declares more than 64 MiB of RAM.
+//! `memory=MIB` declares another size of RAM than 64 MiB. With `tickless`, the guest's clock
+//! stops, and it runs only to answer requests.
 //!
 //! | Request | Effect | Reply |
 //! |---|---|---|
@@ -103,6 +104,9 @@ struct Guest {
 fn main(cmdline: &str) -> ! {
     if let Some(mib) = cmdline.split(' ').find_map(|it| it.strip_prefix("memory=")) {
         machine::set_ram(mib.parse().expect("`memory=` is a number"));
+    }
+    if cmdline.split(' ').any(|it| it == "tickless") {
+        machine::stop_timer();
     }
     let address = cmdline.split(' ').find_map(|it| it.strip_prefix("ip="));
     let network = address.map(|address| {

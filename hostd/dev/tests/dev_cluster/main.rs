@@ -13,6 +13,7 @@ mod held_volumes;
 mod image_pull;
 mod integrations;
 mod kept_data;
+mod large_cluster;
 mod migration;
 mod mixed;
 mod monitoring;
