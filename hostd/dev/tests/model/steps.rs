@@ -149,7 +149,7 @@ const QUICK_EVENTS: &[&[Step]] = &[
 /// Sequences that have revealed faults.
 #[rustfmt::skip]
 pub const REGRESSIONS: &[&[Step]] = &[
-    &[On("lun"), Snapshot, Register, Revert],
+    &[On("lun"), Snapshot, Register, Revert], &[On("lun"), Grow, Register],
     &[On("lun"), Save, Snapshot, RestoreConfiguration, MoveVolume(0)],
     &[Snapshot, RemoveDisk(1), Register, RevertHardware],
     &[On("lun"), Snapshot, RemoveDisk(1), Migrate, Revert],

@@ -12,6 +12,7 @@ use crate::records::presence::{Missing, Presence};
 use crate::records::table::Record;
 use crate::records::{HostRecord, Outcome, Refused, Report, State, Table};
 use crate::transitions::images::{not_wanted_gone, superseded};
+use crate::transitions::tasks::settling::is_being_read;
 use crate::transitions::{Step, tasks};
 
 /// A record of something that every host is to have.
@@ -123,7 +124,8 @@ fn settle<R: Everywhere>(step: &mut Step<'_>, mut record: R) {
             (Presence::Coming, _) => {}
             (_, None) => {
                 if let Some(task) = waits.take() {
-                    step.task_succeeded(task);
+                    let pool = Some(record.id()).filter(|it| is_being_read(step.state, *it));
+                    step.task_settles(task, Vec::from_iter(pool));
                 }
             }
             (_, Some(why)) => {

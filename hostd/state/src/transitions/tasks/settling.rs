@@ -1,6 +1,6 @@
 //! Keeps a task running until its aftermath no longer refuses the next request.
 
-use api::ids::{TaskId, VmId, VolumeId};
+use api::ids::{PoolId, TaskId, VmId, VolumeId};
 use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
@@ -14,7 +14,7 @@ use crate::transitions::Step;
 
 impl Step<'_> {
     /// Takes a task from its owner. It succeeds once none of these VMs and volumes is starting,
-    /// deleting a snapshot or being deleted.
+    /// deleting a snapshot or being deleted, and none of these pools [is being read](is_being_read).
     pub(crate) fn task_settles(&mut self, id: TaskId, objects: Vec<Uuid>) {
         let is_running = self.state.task(id).is_some_and(|it| it.ended_at.is_none());
         if objects.is_empty() || !is_running || !self.state.has(Feature::SettledTasks) {
@@ -26,7 +26,10 @@ impl Step<'_> {
 }
 
 pub(crate) fn status(state: &State, objects: &[Uuid]) -> Status {
-    match objects.iter().any(|it| is_busy(state, *it)) {
+    match objects
+        .iter()
+        .any(|it| is_busy(state, *it) || is_being_read(state, *it))
+    {
         true => Status::Running(Percent(99)),
         false => Status::Ended(Ok(())),
     }
@@ -45,4 +48,13 @@ fn is_busy(state: &State, id: Uuid) -> bool {
         let is_reachable = pool.is_none_or(|it| it.ready_on(state, volume.host).is_ok());
         volume.phase == VolumePhase::Deleting && is_up(volume.host) && is_reachable
     })
+}
+
+/// Whether the volumes of an attached datastore still wait for their comparison with storage.
+pub(crate) fn is_being_read(state: &State, id: Uuid) -> bool {
+    let Some(pool) = state.pool(PoolId(id)).filter(|it| it.datastore.is_some()) else {
+        return false;
+    };
+    let mut volumes = state.volumes().filter(|it| it.pool == Some(pool.id));
+    volumes.any(|it| it.is_unseen() && state.listing_problem(it.storage()).is_none())
 }

@@ -104,6 +104,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         Some(_) => held::fault(found.is_incomplete, found.moved_to.as_ref()),
         None => Some(damaged),
     };
+    let is_usable = fault.is_none();
     let names = [
         found.name.clone(),
         format!("{}-recovered", found.name),
@@ -143,8 +144,9 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
         files: files.unwrap_or_default(),
         original: None,
     });
-    // Tags follow the state with a delay, so only the headers show whether a later layer is active.
-    if step.state.has(Feature::Survey) && found.chain.first() != Some(&found.last_layer) {
+    // Tags follow the state with a delay, so only the headers show the size and the active layer.
+    let may_differ = is_usable || found.chain.first() != Some(&found.last_layer);
+    if step.state.has(Feature::Survey) && may_differ {
         survey::recheck(step, id);
     }
 }
