@@ -26,11 +26,17 @@ async fn a_guest_follows_its_network_to_another_vlan_mtu_and_uplink() {
     // Otherwise a node answers ARP for the addresses of all its VLANs.
     let ignore = || std::fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "1");
     switch.enter(ignore).unwrap();
+    // It would also accept packets for them on any VLAN.
+    let filter = || std::fs::write("/proc/sys/net/ipv4/conf/all/rp_filter", "1");
+    switch.enter(filter).unwrap();
     let addresses = [1, 2, 20, 30].map(|id| format!("addr add 10.{id}.0.3/24 dev eth0;"));
     let mut network = bridged("nic0", Some(20));
     let guest = host
         .guest(&driver(), &network, "t0", &addresses.concat())
         .await;
+    // A guest may miss a short loss of carrier, and then keeps its ARP entries.
+    let keep = || std::fs::write("/proc/sys/net/ipv4/conf/all/arp_evict_nocarrier", "0");
+    guest.enter(keep).unwrap();
     guest.reaches(&switch, "10.20.0.1").await;
 
     for (vlan, reached, left) in [(Some(30), 30, 20), (None, 1, 30), (Some(20), 20, 1)] {
