@@ -154,7 +154,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Snapshot, RemoveDisk(1), Register, RevertHardware],
     &[On("lun"), Snapshot, RemoveDisk(1), Migrate, Revert],
     &[Backup, RemoveDisk(1), Register, MoveProject],
-    &[Migrate, Failover, Behind("first"), Failback],
+    &[Migrate, Failover, Behind("first"), Failback], &[Failover, MoveRunning],
     &[Save, RestoreConfiguration, Failover, Replicate],
     &[Snapshot, Save, Revert, RestoreConfiguration, Revert],
     &[Snapshot, Save, Revert, RollBack("p1"), Revert],

@@ -77,6 +77,8 @@ impl FakeLauncher {
             table.firmware.closed.insert(vm, process.generation);
             if let Some(opened) = &mut process.opened {
                 opened.tpm = None;
+                // A move follows the last on-demand copy, whose map a real process has closed.
+                opened.presence_maps.clear();
                 if let OpenedBoot::Firmware(_) = opened.boot {
                     opened.boot = OpenedBoot::Bios;
                 }
