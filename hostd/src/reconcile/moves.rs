@@ -71,8 +71,8 @@ fn plan(state: &State, id: VolumeId, moving: &Move, rekey: Option<Rekey>) -> Opt
             all.part = VmFilesPart::Immutable;
         }
         all.suspended = vm.and_then(|vm| vm.on_disk);
-        all.snapshots
-            .retain(|number| dropped.iter().all(|it| it.number != *number));
+        all.dropped = dropped.iter().map(|it| it.number).collect();
+        all.snapshots.retain(|it| !all.dropped.contains(it));
         all
     };
     Some(MovePlan {

@@ -162,6 +162,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Save, InsertDisk, RollBack("p1"), MoveProject, Register],
     &[Save, MoveRunning, RestoreConfiguration, RollBack("p2"), RollBack("p1"), Save, RestoreAndRegister],
     &[On("ceph"), Save, Seeds, Snapshot, RestoreAndRegister, RestoreAndRegister],
+    &[On("lun"), Save, Snapshot, RestoreConfiguration, SecondCluster, Migrate],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

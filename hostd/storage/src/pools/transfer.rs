@@ -70,6 +70,10 @@ pub struct VmFiles {
     pub vm: VmId,
     /// The numbers of its snapshots.
     pub snapshots: Vec<u32>,
+    /// The snapshots that a move leaves behind.
+    pub dropped: Vec<u32>,
+    /// Further snapshots, of which only the UEFI variables and TPM state are included.
+    pub firmware_only: Vec<u32>,
     /// The generation whose saved memory is included, if the VM is suspended.
     pub suspended: Option<u64>,
     /// Whether the VM's key label is included.
@@ -103,6 +107,8 @@ impl VmFiles {
             key_label: true,
             copies: disks.map(|it| it.volume).collect(),
             part: VmFilesPart::All,
+            dropped: Vec::new(),
+            firmware_only: Vec::new(),
         }
     }
 }
@@ -276,6 +282,22 @@ impl HostVolumes {
         plan.entries(&self.own)
     }
 
+    /// Tells the destination about stored snapshots that the state lacks, and returns them.
+    async fn announce_unknown(
+        &self,
+        store: &Store,
+        files: &VmFiles,
+        to: &mut (impl AsyncWrite + Unpin + Send),
+    ) -> Result<Vec<u32>, Fault> {
+        if self.places.query(|it| Some(it.has(Feature::Survey))) != Some(true) {
+            return Ok(Vec::new());
+        }
+        let files = files.clone();
+        let numbers = store.work(move |it| it.unknown_snapshots(&files)).await?;
+        wire::send_unknown(&numbers, to).await?;
+        Ok(numbers)
+    }
+
     async fn in_incoming_home<R: Send + 'static>(
         &self,
         vm: VmId,
@@ -335,14 +357,21 @@ impl Transfers for HostVolumes {
             self.check_source(None, self.stored(files.volume)).await?;
             self.check_layout(files.volume, Purpose::Move).await?;
         }
-        let mut bytes = wire::send(self.stored_entries(plan), to).await?;
-        if let Some(files) = &plan.state_volume {
+        let mut plan = plan.clone();
+        if let Some(files) = &mut plan.vm_files {
+            let store = Store::Own(Box::new(self.own.clone()));
+            let unknown = self.announce_unknown(&store, files, to).await?;
+            files.snapshots.extend(unknown);
+        }
+        let mut bytes = wire::send(self.stored_entries(&plan), to).await?;
+        if let Some(files) = &mut plan.state_volume {
             let store = self.home(plan.vm, Need::Existing).await?;
             let exists = matches!(store, Store::Shared(_));
             to.write_u8(exists.into())
                 .await
                 .map_err(DriverError::from)?;
             if exists {
+                files.firmware_only = self.announce_unknown(&store, files, to).await?;
                 bytes += wire::send(store.work(Ok).await?.vm_entries(files), to).await?;
             }
         }
@@ -362,14 +391,19 @@ impl Transfers for HostVolumes {
         for files in &plan.volumes {
             self.prepare_label(files.volume).await?;
         }
-        wire::receive(&self.own, self.stored_entries(plan), from).await?;
-        if let Some(files) = &plan.state_volume
+        let (mut plan, unknown) = (plan.clone(), wire::receive_start(from).await?);
+        if let Some(files) = &mut plan.vm_files {
+            files.snapshots.extend(unknown);
+        }
+        wire::receive(&self.own, self.stored_entries(&plan), from).await?;
+        if let Some(files) = &mut plan.state_volume
             && from.read_u8().await.map_err(DriverError::from)? != 0
         {
             let (vm, store) = (plan.vm, self.home(plan.vm, Need::Incoming).await?);
             let pool = store
                 .work(move |pool| pool.remove_vm_files(vm).map(|()| pool))
                 .await?;
+            files.firmware_only = wire::receive_start(from).await?;
             wire::receive(&pool, pool.vm_entries(files), from).await?;
         }
         for device in &plan.devices {

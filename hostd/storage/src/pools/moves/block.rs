@@ -73,20 +73,21 @@ impl HostVolumes {
     ) -> Result<Vec<File>, Fault> {
         let (to, rekey) = (plan.to, plan.rekey.take());
         let is_raw = self.any_block([to, plan.volume.as_ref().and_then(|it| it.1)]);
-        if let Some((files, from)) = plan
+        if let Some((mut files, from)) = plan
             .vm_files
             .take_if(|it| is_raw || self.any_block([to, it.1]))
         {
             let home = self.places.query(|state| state.state_pool(to));
             let source = self.vm_store(from, files.vm, Need::Existing).await?;
-            let listed = files.clone();
-            let (reader, any) = source
+            let (reader, files, any) = source
                 .work(move |pool| {
+                    // A state volume has no room for saved memory that the state lacks.
+                    files.firmware_only = pool.unknown_snapshots(&files)?;
                     let mut any = false;
-                    for entry in pool.vm_entries(&listed) {
+                    for entry in pool.vm_entries(&files) {
                         any |= entry.open()?.is_some();
                     }
-                    Ok((pool, any))
+                    Ok((pool, files, any))
                 })
                 .await?;
             let target = self

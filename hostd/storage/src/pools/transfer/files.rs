@@ -1,5 +1,6 @@
 //! Lists, reads and creates the files that a migration or a volume move copies. Every call blocks.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -229,6 +230,9 @@ impl FileVolumes {
             paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
             paths.push(self.suspended.kept_path(vm, *number));
         }
+        for number in &files.firmware_only {
+            paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
+        }
         paths.extend(files.suspended.map(|it| self.suspended.path(vm, it)));
         let maps = files
             .copies
@@ -244,6 +248,22 @@ impl FileVolumes {
             role: Role::Optional,
         };
         paths.into_iter().map(optional).chain([tpm]).collect()
+    }
+
+    /// The stored snapshots that `files` does not mention, as after a restore of the configuration.
+    pub(crate) fn unknown_snapshots(&self, files: &VmFiles) -> Result<Vec<u32>, StorageError> {
+        let (prefix, mut numbers) = (format!("{}.", files.vm), BTreeSet::new());
+        for folder in [self.firmware.folder(), self.suspended.folder()] {
+            for entry in fs::read_dir(folder).map_err(at("read", folder))? {
+                let name = name(&entry.map_err(at("read", folder))?.path());
+                let parts = name.strip_prefix(&prefix).and_then(|it| it.split_once('.'));
+                if let Some((number, "vars" | "secure" | "permall" | "kept")) = parts {
+                    numbers.extend(number.parse::<u32>());
+                }
+            }
+        }
+        numbers.retain(|it| !files.snapshots.contains(it) && !files.dropped.contains(it));
+        Ok(Vec::from_iter(numbers))
     }
 
     /// Fails unless `wanted` bytes can be provisioned. Returns the bytes that can be written.

@@ -1,7 +1,7 @@
 //! The stream of files between two hosts. The receiver does not trust it.
 //!
 //! ```text
-//! stream = MAGIC, FILE or ABSENT for each entry, then DATA* END for each FILE
+//! stream = (UNKNOWN, number: u32)*, MAGIC, FILE or ABSENT for each entry, then DATA* END for each FILE
 //! frame  = kind: u8, a: u64, b: u64, payload, checksum: u32       (big-endian)
 //! FILE:  a = length, b = allocated bytes
 //! DATA:  a = offset, b = length of the payload; offsets ascend
@@ -21,6 +21,9 @@ use crate::error::StorageError;
 use crate::file::{FileVolumes, blocking};
 
 pub(super) const MAGIC: [u8; 8] = *b"LQXFILE1";
+/// Adds the files of a snapshot that the state lacks to the plan. Sent from cluster level 6 on.
+const UNKNOWN: [u8; 8] = *b"LQXSNAP1";
+const UNKNOWN_MAX: usize = 1024;
 pub(super) const FILE: u8 = 1;
 pub(super) const ABSENT: u8 = 2;
 pub(super) const DATA: u8 = 3;
@@ -150,14 +153,37 @@ pub(super) async fn send(
     Ok(MAGIC.len() as u64 + frames.finish().await?)
 }
 
+pub(super) async fn send_unknown(
+    snapshots: &[u32],
+    to: &mut (impl AsyncWrite + Unpin),
+) -> Result<(), Fault> {
+    for number in snapshots {
+        to.write_all(&UNKNOWN).await.map_err(interrupted)?;
+        to.write_u32(*number).await.map_err(interrupted)?;
+    }
+    Ok(())
+}
+
+/// Reads up to the first frame, and returns the snapshots of [`send_unknown`].
+pub(super) async fn receive_start(from: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u32>, Fault> {
+    let mut snapshots = Vec::new();
+    loop {
+        match from.read_u64().await.map_err(interrupted)?.to_be_bytes() {
+            MAGIC => return Ok(snapshots),
+            UNKNOWN if snapshots.len() < UNKNOWN_MAX => {
+                snapshots.push(from.read_u32().await.map_err(interrupted)?);
+            }
+            _ => return Err(invalid("the VM's files", "unknown stream format")),
+        }
+    }
+}
+
+/// Continues after [`receive_start`].
 pub(super) async fn receive(
     pool: &FileVolumes,
     entries: Vec<Entry>,
     from: &mut (impl AsyncRead + Unpin),
 ) -> Result<(), Fault> {
-    if from.read_u64().await.map_err(interrupted)?.to_be_bytes() != MAGIC {
-        return Err(invalid("the VM's files", "unknown stream format"));
-    }
     let mut frames = Frames::new(from);
     let (mut files, mut wanted, mut chunk) = (Vec::new(), 0_u64, Vec::new());
     for entry in entries {
