@@ -12,6 +12,7 @@ use clap::Args;
 
 use crate::args::{Wait, timestamp};
 use crate::commands::backup::LongWait;
+use crate::commands::site::replicas::wait_until;
 use crate::failure::Failure;
 use crate::output::{Output, escaped, joined, note, table, time, word};
 use crate::size;
@@ -153,7 +154,20 @@ pub(super) async fn failback(
         true => client.recovery_plan_take_back(&run.plan, &request).await?,
         false => client.recovery_plan_failback(&run.plan, &request).await?,
     };
-    follow(client, accepted, &run.wait, output).await
+    let (began, report) = (Instant::now(), accepted.object.failover.clone());
+    follow(client, accepted, &run.wait, output).await?;
+    let Some(report) = report.filter(|_| reprotect && !run.wait.no_wait) else {
+        return Ok(());
+    };
+    let client = &super::all_projects(client);
+    let mut replicas = retry(async || client.replica_list().await).await?.items;
+    replicas.retain(|replica| report.vms.iter().any(|it| it.vm == replica.vm));
+    let Some(site) = replicas.first().map(|it| it.site) else {
+        return Err(Failure::Ended("the VMs are no longer replicated".into()));
+    };
+    note("waiting for the first points to reach the other site");
+    let timeout = run.wait.timeout.saturating_sub(began.elapsed());
+    wait_until(client, site, replicas, timeout, |it| it.point_at.is_some()).await
 }
 
 pub(super) async fn cleanup(

@@ -1,7 +1,7 @@
 //! `lqx site`: pairing and replication. Tests and failover are in `lqx recovery`.
 
 mod protection;
-mod replicas;
+pub(super) mod replicas;
 
 use api::client::Client;
 use api::names::{Name, Ref};

@@ -197,7 +197,7 @@ pub(super) async fn sources(client: &Client, site: SiteId) -> Result<Vec<Replica
 }
 
 /// Waits until each of the sources is done. Fails once none of the remaining ones makes progress.
-pub(super) async fn wait_until(
+pub(crate) async fn wait_until(
     client: &Client,
     site: SiteId,
     mut pending: Vec<Replica>,

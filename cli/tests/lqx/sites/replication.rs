@@ -37,8 +37,10 @@ fn protection_survives_growth_a_new_disk_and_snapshots() {
     // The first site's VM still runs, and has a snapshot.
     main.wait_for_role("web", ReplicaRole::FailedOver);
     let at_dr = dr.guest("web").change(6);
-    dr.ok("site reprotect main");
-    main.recovery("failback dr --yes");
+    dr.ok("site hand-back main");
+    main.recovery("failback dr --reprotect --yes");
+    assert!(main.replica("web").unwrap().point_at.is_some());
+    assert_eq!(dr.replica("web").unwrap().role, ReplicaRole::Standby);
     main.guest("web").assert_holds(&at_dr);
 }
 
