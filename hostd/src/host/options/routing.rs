@@ -104,11 +104,18 @@ pub(crate) fn parse(settings: &HostRouting) -> Result<(Vec<StaticRoute>, Option<
             _ => return Err(invalid_route(format!("invalid or repeated route {text:?}"))),
         }
     }
+    for exception in &settings.no_proxy {
+        // `Proxy` checks exceptions only together with a URL.
+        if Proxy::new("http://proxy.invalid:1", std::slice::from_ref(exception)).is_none() {
+            let message = format!("invalid proxy exception {exception:?}");
+            let hint = "use a domain or an IP address, not a subnet or a wildcard";
+            return Err(ApiError::new(ErrorCode::Invalid, message, hint));
+        }
+    }
     let proxy = settings.http_proxy.as_ref().map(|url| {
-        let hint =
-            "use `http://HOST:PORT` without credentials, and domains or addresses as exceptions";
+        let hint = "use `http://HOST:PORT` without credentials";
         Proxy::new(url, &settings.no_proxy)
-            .ok_or_else(|| ApiError::new(ErrorCode::Invalid, "invalid proxy settings", hint))
+            .ok_or_else(|| ApiError::new(ErrorCode::Invalid, "invalid proxy URL", hint))
     });
     Ok((routes, proxy.transpose()?))
 }

@@ -106,6 +106,10 @@ async fn routing_is_checked_and_stored_by_the_host_that_it_names() {
         let error = admin.host_routing_set("beta", &invalid).await.unwrap_err();
         assert_eq!(error.code(), Some(ErrorCode::Invalid), "{subnet}");
     }
+    let mut subnet = routing.clone();
+    (subnet.http_proxy, subnet.no_proxy) = (None, vec!["10.0.0.0/8".into()]);
+    let error = admin.host_routing_set("beta", &subnet).await.unwrap_err();
+    assert!(error.to_string().contains("10.0.0.0/8"), "{error}");
     assert_eq!(admin.host_routing_get("beta").await.unwrap(), routing);
 }
 
