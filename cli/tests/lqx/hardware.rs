@@ -230,7 +230,8 @@ fn a_running_vm_stores_settings_for_its_next_start_and_loses_its_original_device
     lab.ok(&format!(
         "vm create web --memory 64M --disk-size 8M --network lan,{mac} --start"
     ));
-    lab.prints(1, "vm set web --boot-order disk0", "stop the VM first");
+    let hint = "stop the VM first; --next-start";
+    lab.prints(1, "vm set web --boot-order disk0", hint);
     lab.prints(0, "vm set web --vcpus 2 --next-start", "vcpus: 2");
     lab.ok("vm discard-pending web");
     let before = hardware(&lab, "web");

@@ -1,8 +1,9 @@
 //! `lqx vm set`.
 
-use api::client::Client;
+use api::ErrorCode;
+use api::client::{Client, ClientError};
 use api::names::Name;
-use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmUpdate};
+use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmPhase, VmUpdate};
 use clap::Args;
 
 use super::clear::Optional;
@@ -166,7 +167,14 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
     if set.next_start {
         return pending::report(&client.vm_pending_update(vm.id, &update).await?, output);
     }
-    let vm = client.vm_update(vm.id, &update).await?;
+    let mut result = client.vm_update(vm.id, &update).await;
+    if let Err(ClientError::Refused { error, .. }) = &mut result
+        && error.code == ErrorCode::WrongPhase
+        && matches!(vm.phase, VmPhase::Running | VmPhase::Paused)
+    {
+        error.hint += "; --next-start stores hardware changes for the next start";
+    }
+    let vm = result?;
     super::hardware::warn(&vm);
     output.object(&vm, format!("VM {} updated", vm.name))
 }
