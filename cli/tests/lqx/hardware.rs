@@ -233,9 +233,18 @@ fn a_running_vm_stores_settings_for_its_next_start_and_loses_its_original_device
     let hint = "stop the VM first; --next-start";
     lab.prints(1, "vm set web --boot-order disk0", hint);
     lab.prints(0, "vm set web --vcpus 2 --next-start", "vcpus: 2");
+    lab.prints(
+        0,
+        "vm set web --memory 128M --next-start",
+        "memory: 128 MiB",
+    );
     lab.ok("vm discard-pending web");
     let before = hardware(&lab, "web");
-    lab.ok("vm set web --boot-order disk0 --next-start");
+    lab.prints(
+        0,
+        "vm set web --boot-order disk0 --next-start",
+        "order: disk0",
+    );
     lab.ok("vm set web --secure-boot yes --next-start");
     lab.ok("vm disk set-bus web web-disk0 nvme --next-start");
     lab.ok(&format!("vm nic set-model web {mac} e1000e --next-start"));
