@@ -258,6 +258,10 @@ fn a_test_cleans_up_and_requires_an_agent_only_with_a_timeout() {
             boot_timeout_seconds,
             ..RecoveryStart::default()
         });
+        for volume in &test.volumes {
+            let task = world.state.tasks().find(|it| it.object == volume.0);
+            assert_eq!(task.unwrap().parent, Some(test.report.task));
+        }
         wait(&mut world, 60);
         assert_eq!(phases(&world), [Up, result]);
         assert!(world.state.has_recovery_runs());

@@ -15,7 +15,7 @@ use crate::jobs::backups::restore::{boot_tests, disks};
 use crate::jobs::backups::{free_name, reports};
 use crate::jobs::sites::{fresh_id, mapping, standby};
 use crate::records::sites::{PlanRecord, RunRecord};
-use crate::records::{Refused, State, VmRecord};
+use crate::records::{Feature, Refused, State, VmRecord};
 use crate::rules::placement;
 use crate::transitions::{Step, networks, sdn};
 
@@ -72,6 +72,11 @@ fn create(
     let host = required_host(step.state, run, &config);
     let ids = standby::restore_copy(step, vm, point, &config, host)?;
     step.task_adopt(ids.task, run.report.task);
+    if step.state.has(Feature::SettledTasks) {
+        for (_, task) in &ids.volumes {
+            step.task_adopt(*task, run.report.task);
+        }
+    }
     run.restores.insert(vm, ids.task);
     run.volumes.extend(ids.volumes.iter().map(|it| it.0));
     run.report.needs_cleanup = true;
