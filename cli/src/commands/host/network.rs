@@ -257,6 +257,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 
 async fn test(client: &Client, host: &Ref, output: Output) -> Result<(), Failure> {
     let report = client.host_network_test(host).await?;
+    if report.checks.is_empty() {
+        note("nothing was tested: the host is simulated, or has no gateway, server or peer");
+    }
     let headers = ["RESULT", "CHECK", "SERVER", "DETAIL"];
     output.list(&report.checks, &headers, |it| {
         let (check, server) = (it.check.clone(), joined(&it.object));
