@@ -1,7 +1,8 @@
 //! Keeps the definition of each VM on shared storage beside its disks.
 //!
 //! A definition is read before it is written, so a restart or an idle cluster writes nothing. It is
-//! removed with its volume, or after this daemon has seen its VM leave the volume.
+//! removed with its volume, after this daemon has seen its VM leave the volume, or when a restore
+//! that keeps it elsewhere is confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,6 +33,8 @@ struct Memory {
     /// When to try again after a failure, and its cause.
     retries: BTreeMap<Place, (Instant, String)>,
     is_unconfirmed: bool,
+    /// The pools that may have definitions which the confirmation of a restore has rejected.
+    unswept: BTreeSet<PoolId>,
 }
 
 struct Definitions {
@@ -126,6 +129,34 @@ impl Memory {
     }
 }
 
+impl Definitions {
+    /// Takes over the definitions of this host's VMs, so that those beside other volumes are
+    /// removed. After two restores of one backup, their revisions could make them look newer.
+    async fn sweep(&self, memory: &mut Memory) {
+        let pools = |state: &State| BTreeSet::from_iter(state.pools().map(|it| it.id));
+        if self.cluster.read(State::awaits_confirmation) {
+            memory.unswept = self.cluster.read(pools);
+            return;
+        }
+        for pool in std::mem::take(&mut memory.unswept) {
+            let found = self.volumes.definitions(pool, None).await;
+            if found.as_ref().is_err_and(crate::storage::passes) {
+                memory.unswept.extend(self.cluster.read(pools).take(&pool));
+            }
+            for (volume, stored) in found.into_iter().flatten() {
+                let Ok(stored) = stored else { continue };
+                let writer = self.cluster.read(|state| {
+                    let vm = state.vm(stored.contents.vm)?;
+                    (state.has_settled_disks(vm)).then_some(state.definition_volume(vm)?.1.host)
+                });
+                if writer == Some(self.host) {
+                    (memory.checked).insert((pool, volume), (stored, Instant::now()));
+                }
+            }
+        }
+    }
+}
+
 impl Reconciler for Definitions {
     const NAME: &'static str = "VM definitions";
 
@@ -135,6 +166,7 @@ impl Reconciler for Definitions {
             return Ok(Duration::from_secs(1));
         }
         let mut memory = self.memory.lock().await;
+        self.sweep(&mut memory).await;
         let (due, revision) = (self.cluster).read(|it| (memory.due(it, self.host), it.revision()));
         for (pool, volumes) in due {
             let only = Some(volumes.keys().copied().collect());

@@ -163,6 +163,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Save, MoveRunning, RestoreConfiguration, RollBack("p2"), RollBack("p1"), Save, RestoreAndRegister],
     &[On("ceph"), Save, Seeds, Snapshot, RestoreAndRegister, RestoreAndRegister],
     &[On("lun"), Save, Snapshot, RestoreConfiguration, SecondCluster, Migrate],
+    &[Save, RestoreConfiguration, ReorderByApply, MemorySnapshot, Schedule, RestoreConfiguration, Register],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 
