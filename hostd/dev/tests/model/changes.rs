@@ -325,7 +325,9 @@ impl Run<'_> {
     }
 
     async fn send_move(&self, volume: &str, [old, pool]: [Value; 2]) -> Result<()> {
-        let keep = json!({"pool": old, "abandon_others": true});
+        let keep = |pool: &Value| json!({"pool": pool, "abandon_others": true});
+        let mut places = [json!("@p1"), json!("@p2"), Value::Null].into_iter();
+        let third = json!(places.find(|it| *it != old && *it != pool));
         let (line, request) = (format!("volume_move {volume}"), json!({"pool": pool}));
         let has_rolled_back = (self.outcome.steps.iter())
             .any(|it| matches!(it, Step::RollBack(_) | Step::RollBackUnnoticed));
@@ -334,7 +336,10 @@ impl Run<'_> {
             // A restored pool has an older firmware state, which only an administrator gives up.
             Err(error) if has_rolled_back && format!("{error:#}").contains("has other UEFI") => {
                 eventually(async || {
-                    api.send("vm_firmware_state_set @vm", keep.clone()).await?;
+                    // The state stays where it is when another disk becomes the first.
+                    if !api.attempt("vm_firmware_state_set @vm", keep(&old)).await? {
+                        api.send("vm_firmware_state_set @vm", keep(&third)).await?;
+                    }
                     api.send(&line, request.clone()).await.map(drop)
                 })
                 .await
