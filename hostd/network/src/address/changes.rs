@@ -48,6 +48,8 @@ pub(super) struct Progress {
     pub(super) unconfirmed: bool,
     /// The management address, if another machine also answers for it.
     pub(super) duplicate: Option<std::net::Ipv4Addr>,
+    /// The spare NIC that stays open for the answer of a DHCP server.
+    pub(super) probed: Option<u32>,
     /// The links after the devices were last configured.
     pub(super) links: Vec<Link>,
     /// What LLDP announces, by link index.
@@ -79,7 +81,7 @@ pub(super) async fn maintain_devices(
         }
         let interface = state.borrow_and_update().interface.clone();
         let devices = host::apply(&netlink, &settings).await;
-        let devices = devices.and(limit_exposure(&netlink, &state).await);
+        let devices = devices.and(limit_exposure(&netlink, &state, &progress).await);
         let devices = devices.and(observe_links(&netlink, &progress).await);
         let address = ipv6.apply(&netlink, &settings, interface).await;
         let problem = devices.and(address).err().map(|error| chain(&error));
@@ -101,11 +103,13 @@ pub(super) async fn maintain_devices(
 async fn limit_exposure(
     netlink: &Netlink,
     state: &watch::Receiver<ManagementState>,
+    progress: &watch::Sender<Progress>,
 ) -> Result<(), BridgeError> {
-    let (links, addressed) = (
+    let (links, mut addressed) = (
         netlink.host_links().await?,
         netlink.addressed_links().await?,
     );
+    addressed.extend(progress.borrow().probed);
     // The borrow keeps the management address from choosing another link meanwhile.
     let state = state.borrow();
     exposure::apply(&links, &addressed, state.interface.as_deref()).map_err(BridgeError::Exposure)

@@ -3,6 +3,7 @@
 mod cabling;
 mod reuse;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,7 +27,7 @@ use crate::{MTU, exposure};
 /// The interval between link checks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long the NIC of the last boot may take to get a link before other NICs are tried.
-const PREFERRED_WAIT: Duration = Duration::from_secs(15);
+pub(super) const PREFERRED_WAIT: Duration = Duration::from_secs(15);
 /// The pause after declining an address (RFC 2131 §3.1).
 const DECLINE_WAIT: Duration = Duration::from_secs(10);
 
@@ -50,6 +51,9 @@ pub(super) struct Task {
     must_verify: bool,
     /// How often the cables that can carry the address had come up at the last check.
     link_ups: u64,
+    /// The links that were ever up together with the management NIC. They have their own cables,
+    /// even if they return first after a switch reboot.
+    cabled: BTreeSet<u32>,
     /// Whether a lease has changed the MTU.
     has_leased_mtu: bool,
 }
@@ -85,6 +89,7 @@ impl Task {
             last_nic,
             must_verify: false,
             link_ups: 0,
+            cabled: BTreeSet::new(),
             has_leased_mtu: false,
             stored: StoredLease(directory.map(|it| it.join("dhcp-lease"))),
         }
@@ -113,6 +118,7 @@ impl Task {
 
     /// Never returns; dropped when something else is wanted.
     async fn keep_serving(&mut self, wanted: &Wanted) {
+        self.progress.send_modify(|it| it.probed = None);
         // The interface may be a bond or VLAN that these settings create.
         let is_current = |progress: &Progress| progress.settings.as_ref() == Some(&wanted.settings);
         drop(self.progress.subscribe().wait_for(is_current).await);
@@ -246,6 +252,7 @@ impl Task {
                 if self.lease.is_none() {
                     self.link_ups = cabling::link_ups(&nic, &links);
                 }
+                self.cabled.extend(cabling::up_beside(&nic, &links));
                 return Ok((nic, on));
             }
             if !told {
@@ -518,10 +525,11 @@ impl Task {
                 held.unconfirm();
                 self.lease = Some((on.mac.clone(), held.clone()));
             }
+            self.cabled.extend(cabling::up_beside(same, &links));
             if let Some(better) = cabling.check(self, wanted, same, &links).await {
                 tracing::warn!(
                     nic = better.name,
-                    "moving to the NIC that reaches the gateway"
+                    "moving to the NIC that reaches the network"
                 );
                 self.remember(better);
                 return Ok(Again::Now);

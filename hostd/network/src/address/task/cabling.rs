@@ -1,4 +1,4 @@
-//! Probes with ARP for a duplicate of the management address, and for the NIC with its gateway.
+//! Probes for a duplicate of the management address, and for the NIC that its cable has moved to.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use tracing::{debug, warn};
 
 use super::{PREFERRED_WAIT, Task};
 use crate::address::kernel::{Link, interface_of};
-use crate::address::{Wanted, announce};
+use crate::address::{Wanted, announce, dhcp};
+use crate::exposure;
 use crate::host::MANAGEMENT_DEVICE;
 
 const PROBE_EVERY: Duration = Duration::from_secs(10);
@@ -70,20 +71,48 @@ impl Cabling {
         task.progress.send_modify(|it| it.duplicate = duplicate);
 
         let may_move = wanted.settings.nic.is_none() && wanted.trial.is_none();
-        let gateway = address.gateway.filter(|_| may_move)?;
-        self.is_proven = self.is_proven || answers(on, gateway).await;
+        let gateway = may_move.then_some(address.gateway)?;
+        if let Some(gateway) = gateway {
+            self.is_proven = self.is_proven || answers(on, gateway).await;
+        }
         if self.is_proven && self.has_link || now < self.stay_until {
             return None;
         }
         for other in links {
             // On a NIC in a bridge, a guest could answer.
             let is_spare = other.is_physical && other.controller.is_none() && other != nic;
-            if is_spare && answers(other, gateway).await {
+            if is_spare
+                && let Some(gateway) = gateway
+                && answers(other, gateway).await
+            {
+                return Some(other);
+            }
+            let is_new = is_spare && other.has_carrier && !task.cabled.contains(&other.index);
+            if is_new && task.lease.is_some() && grants_lease(task, wanted, other, own).await {
                 return Some(other);
             }
         }
         None
     }
+}
+
+/// The indexes of the other links that are up, if `nic` is.
+pub(super) fn up_beside(nic: &Link, links: &[Link]) -> Vec<u32> {
+    let is_up = |it: &&Link| nic.has_carrier && it.has_carrier && it.index != nic.index;
+    links.iter().filter(is_up).map(|it| it.index).collect()
+}
+
+/// Asks DHCP on a spare NIC. The next pass over the devices closes the NIC again.
+async fn grants_lease(task: &Task, wanted: &Wanted, nic: &Link, own: Ipv4Addr) -> bool {
+    task.progress.send_modify(|it| it.probed = Some(nic.index));
+    if let Err(error) = exposure::open(&nic.name) {
+        warn!(%error, "could not open a spare NIC for DHCP");
+    }
+    let lease = dhcp::ask_once(&nic.name, &nic.mac, wanted.hostname.as_deref(), own).await;
+    task.progress.send_modify(|it| it.probed = None);
+    lease
+        .inspect_err(|error| debug!(%error, nic = nic.name, "no lease on a spare NIC"))
+        .is_ok()
 }
 
 /// Counts the link-ups of `nic` and of the NICs in its bridge, whose own link can stay up.

@@ -76,3 +76,67 @@ async fn a_static_address_follows_its_gateway() {
     })
     .await;
 }
+
+/// Leases an address without a gateway on `nic0`. Then pulls that cable, and gives `nic1` a link
+/// to another subnet with a DHCP server.
+async fn swap_links(folder: &Path, spare_at_first: &str) -> (Management, Server) {
+    links();
+    let switch = server_namespace();
+    ip(&format!(
+        "link add nic1 up type veth peer name srv1 netns {switch}"
+    ));
+    at_switch(&format!(
+        "addr add 198.51.100.1/24 dev srv1;link set srv1 {spare_at_first}"
+    ));
+    mark_physical(&["nic0", "nic1"]);
+    std::fs::write(folder.join("management-nic"), "nic0").unwrap();
+    let server = Server::start_with(folder, "12h", &["--no-ping", "--dhcp-option=3"]);
+    let (dns, state) = (folder.join("dns"), Some(folder.to_owned()));
+    let (management, _) =
+        Management::start_with_state(NetworkSettings::default(), None, dns, state).unwrap();
+    let first = until(&management, is_up).await;
+    assert_eq!((first.nic.as_deref(), first.gateway), (Some("nic0"), None));
+    drop(server);
+    at_switch("link set srv1 down;link set srv0 down");
+    comes_true("no link", || {
+        management
+            .conditions()
+            .iter()
+            .any(|it| it.code == "no_link")
+    })
+    .await;
+    at_switch("link set srv1 up");
+    let options = [
+        "--no-ping",
+        "--interface=srv1",
+        "--dhcp-range=198.51.100.9,198.51.100.9,12h",
+    ];
+    (management, Server::start_with(folder, "12h", &options))
+}
+
+#[tokio::test]
+async fn dhcp_follows_a_moved_cable() {
+    if !in_a_namespace("cables::dhcp_follows_a_moved_cable") || !have_dnsmasq() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let (management, _server) = swap_links(folder.path(), "down").await;
+    let moved = until(&management, |it| {
+        it.address == Ipv4Net::parse("198.51.100.9/24")
+    })
+    .await;
+    assert_eq!(moved.nic.as_deref(), Some("nic1"));
+    assert!(!ip_shows("addr").contains("192.0.2."));
+}
+
+#[tokio::test]
+async fn a_switch_reboot_moves_nothing() {
+    if !in_a_namespace("cables::a_switch_reboot_moves_nothing") || !have_dnsmasq() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let (management, _server) = swap_links(folder.path(), "up").await;
+    // Covers the wait for the link and the next probe.
+    sleep(task::PREFERRED_WAIT * 2).await;
+    assert_eq!(management.state().nic.as_deref(), Some("nic0"));
+}
