@@ -31,7 +31,7 @@ use api::system::{AddressMode, NetworkSettings};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::changes::{Progress, Trial};
 use self::ipv6::ManagementIpv6;
@@ -196,6 +196,8 @@ pub struct Management {
     netlink: Netlink,
     /// Why a static route is missing.
     route_problem: watch::Sender<Option<String>>,
+    /// Until then, links may still be coming up after a boot.
+    links_due: Instant,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -282,6 +284,7 @@ impl Management {
                 progress,
                 netlink,
                 route_problem: watch::Sender::default(),
+                links_due: Instant::now() + task::PREFERRED_WAIT,
             },
             running,
         ))

@@ -3,6 +3,7 @@
 use api::condition::Condition;
 use api::host_network::Uplink;
 use api::units::Millis;
+use tokio::time::Instant;
 
 use super::{Management, Phase};
 use crate::netlink::Link;
@@ -16,6 +17,7 @@ impl Management {
         let (mut down, degraded) = link_problems(&progress.links, &uplinks, state.nic.as_deref());
         let (mut no_address, mut conflict) = (None, None);
         match state.phase {
+            Phase::Searching if Instant::now() < self.links_due => {}
             Phase::Searching => down.push("no management NIC has a link".to_owned()),
             Phase::Asking if state.address.is_some() => {}
             Phase::Asking => no_address = Some("no DHCP server has answered".to_owned()),
@@ -24,11 +26,16 @@ impl Management {
         }
         let conflict = conflict.map(|it| format!("another machine also uses the address {it}"));
         let cables = "check `lqx host network show`, the cables and the switch ports";
+        let console = "check the cables, the switch ports and the console's NICs screen";
+        let remedy = match problem == *self.route_problem.borrow() {
+            true => "correct or remove the route with `lqx host routing`",
+            false => cables,
+        };
         let retries = "the host keeps retrying; you can set a static address on the console";
         let all = [
-            ("no_link", Some(down.join("; ")), cables),
+            ("no_link", Some(down.join("; ")), console),
             ("uplink_degraded", Some(degraded.join("; ")), cables),
-            ("network_settings", problem, cables),
+            ("network_settings", problem, remedy),
             ("no_management_address", no_address, retries),
             ("address_conflict", conflict, "change one of the addresses"),
         ];

@@ -20,7 +20,10 @@ async fn links_and_conditions_are_live() {
         address: "192.0.2.7/24".into(),
         gateway: None,
     };
-    let management = start(on_nic0(address), folder.path());
+    let mut management = start(on_nic0(address), folder.path());
+    assert!(management.conditions().is_empty());
+    management.links_due = Instant::now();
+    assert!(management.conditions()[0].next.contains("NICs screen"));
     let codes = || Vec::from_iter(management.conditions().into_iter().map(|it| it.code));
     assert_eq!(codes(), ["no_link"]);
     at_switch("link set srv0 up");

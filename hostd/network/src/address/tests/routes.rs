@@ -28,6 +28,8 @@ async fn routes_are_replaced_and_never_hide_a_neighbour() {
         let result = management.set_routes(&parsed).await;
         assert_eq!(result.is_ok(), is_valid, "{routes}: {result:?}");
         assert_eq!(management.problem().is_none(), is_valid);
+        let mut remedies = management.conditions().into_iter().map(|it| it.next);
+        assert_eq!(remedies.any(|it| it.contains("host routing")), !is_valid);
         assert!(ip_shows("route get 10.5.0.1").contains(via), "{routes}");
     }
     assert_eq!(ip_shows("route"), before);
