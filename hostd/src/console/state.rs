@@ -159,7 +159,10 @@ impl State {
                 let over = self.logs.len().saturating_sub(LOG_LINES_MAX);
                 self.logs.drain(..over);
             }
-            Event::Accepted(sentence) => self.message = Some(sentence),
+            Event::Accepted(sentence) => {
+                self.new_name.clear();
+                self.message = Some(sentence);
+            }
             Event::Refused(error) => {
                 self.message = Some(format!("{}. {}", error.message, error.hint));
                 if self.screen == Screen::InstallProgress {
@@ -401,6 +404,7 @@ impl State {
 
     fn on_key_power(&mut self, key: Key) -> Option<Action> {
         let wanted = match key {
+            Key::Char('b') if self.is_installer() => return None,
             Key::Char('r' | 'b') => PowerAction::Reboot,
             Key::Char('o') => PowerAction::PowerOff,
             Key::Enter if self.rollback_armed => {
@@ -505,6 +509,18 @@ mod tests {
             panic!("not installed")
         };
         assert_eq!(request.encrypt_data, Some(false));
+    }
+
+    #[test]
+    fn the_installer_offers_no_rollback() {
+        let mut state = installer(true);
+        type_text(&mut state, "rb");
+        let screen = crate::console::screens::testing::rendered(&state);
+        assert!(screen.contains("Press r to restart"), "{screen}");
+        assert!(
+            !screen.contains("roll") && !screen.contains("HA"),
+            "{screen}"
+        );
     }
 
     #[test]

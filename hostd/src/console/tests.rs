@@ -150,3 +150,11 @@ fn every_screen_is_drawn_on_a_terminal_of_any_size() {
         assert!(size < 200 || terminal.backend().to_string().contains("9 Host"));
     }
 }
+
+#[test]
+fn an_accepted_name_leaves_the_field() {
+    let mut state = host();
+    press(&mut state, "9alpha\n");
+    state.on(Event::Accepted("The host is renamed.".into()));
+    assert_eq!(press(&mut state, "1\n"), None);
+}

@@ -62,10 +62,7 @@ pub fn draw(state: &State, frame: &mut Frame<'_>) {
         None => state.message.clone().unwrap_or_default(),
     };
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), message);
-    frame.render_widget(
-        Paragraph::new(help_line(&state.screen)).style(reversed()),
-        help,
-    );
+    frame.render_widget(Paragraph::new(help_line(state)).style(reversed()), help);
 }
 
 fn draw_body(state: &State, frame: &mut Frame<'_>, area: Rect) {
@@ -100,8 +97,8 @@ fn title_line(state: &State) -> Line<'static> {
     title.into()
 }
 
-fn help_line(screen: &Screen) -> &'static str {
-    match screen {
+fn help_line(state: &State) -> &'static str {
+    match state.screen {
         Screen::Waiting | Screen::InstallProgress => "",
         Screen::InstallDisks => {
             " ↑↓ choose   Enter install onto this disk   n network   l log   r restart"
@@ -112,6 +109,7 @@ fn help_line(screen: &Screen) -> &'static str {
         }
         Screen::Join => " Enter continue   c cancel request   Esc back",
         Screen::Vms => " ↑↓ choose   s start   o shut down",
+        Screen::Power if state.is_installer() => " r restart   o power off   Esc back",
         Screen::Power => " r restart   o power off   b roll back   Esc back",
         Screen::Status => " 1-9 switch screens   ↑↓ scroll   Ctrl-L redraw",
         Screen::Logs => " ↑↓ PgUp PgDn scroll   / filter by text or level   Esc back",

@@ -10,6 +10,7 @@ use crate::console::state::State;
 
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
     let armed = match state.power_armed {
+        None if state.is_installer() => "Press r to restart or o to power off.",
         None => "Press r to restart, o to power off or b to roll back the last update.",
         Some(_) if state.rollback_armed => {
             "Press Enter to restart into the PREVIOUS VERSION. Switch screens to cancel."
@@ -21,13 +22,16 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>, area: Rect) {
     };
     let system = state.system.as_ref();
     let vms = system.map_or(0, |system| system.vms.all);
-    let lines = vec![
-        Line::from(format!("{vms} VMs are known to this host.")),
-        Line::from("Running guests are shut down first."),
-        Line::from("While this host is down, HA-protected VMs restart on other hosts."),
-        Line::from(""),
-        Line::from(armed),
-    ];
+    let lines = match state.is_installer() {
+        true => vec![Line::from(armed)],
+        false => vec![
+            Line::from(format!("{vms} VMs are known to this host.")),
+            Line::from("Running guests are shut down first."),
+            Line::from("While this host is down, HA-protected VMs restart on other hosts."),
+            Line::from(""),
+            Line::from(armed),
+        ],
+    };
     let block = Block::bordered().title(" Power ");
     frame.render_widget(
         Paragraph::new(lines).block(block).wrap(Wrap { trim: true }),
