@@ -1,12 +1,18 @@
 //! `lqx host list` and `lqx host show`.
 
+use std::time::Duration;
+
 use api::client::Client;
+use api::host_network::NicStatus;
 use api::hosts::{Host, HostPhase, Voting};
 use api::names::Ref;
 
 use crate::failure::Failure;
 use crate::output::{Details, Output, cause, word, yes_no};
 use crate::size;
+
+/// A host that has just failed still counts as up.
+const NIC_WAIT: Duration = Duration::from_secs(3);
 
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let hosts = client.host_list().await?.items;
@@ -59,11 +65,21 @@ pub(super) async fn run(client: &Client, host: &Ref, output: Output) -> Result<(
             format!("{}: {}; {}", vm.name, vm.condition.cause, vm.condition.next),
         );
     }
-    hardware(&mut details, &host);
+    let mut live = Vec::new();
+    if !output.is_json() && matches!(host.phase, HostPhase::Up) {
+        if let Ok(Ok(network)) =
+            tokio::time::timeout(NIC_WAIT, client.host_network_get(host.id)).await
+        {
+            live = network.nics;
+        } else {
+            details.add("NIC details", "unavailable; see `lqx host network show`");
+        }
+    }
+    hardware(&mut details, &host, &live);
     output.object(&host, details)
 }
 
-fn hardware(details: &mut Details, host: &Host) {
+fn hardware(details: &mut Details, host: &Host, live: &[NicStatus]) {
     let inventory = &host.inventory;
     let (reserved, total) = (size::mib(host.memory_promised), size::mib(inventory.memory));
     details
@@ -93,6 +109,10 @@ fn hardware(details: &mut Details, host: &Host) {
     for nic in &inventory.nics {
         let link = if nic.carrier { "link up" } else { "no link" };
         let parts = [nic.name.as_str(), &nic.mac, link].into_iter();
+        let live = live.iter().find(|it| it.name == nic.name);
+        let speed = live.and_then(|it| Some(format!("{} Mbit/s", it.speed_mbps?)));
+        let driver = live.and_then(|it| it.driver.as_deref());
+        let parts = parts.chain(speed.as_deref()).chain(driver);
         details.joined("NIC", parts.chain(nic.addresses.iter().map(String::as_str)));
     }
     for disk in &inventory.disks {
