@@ -319,7 +319,7 @@ fn alerts(host: HostId, name: &Name, report: &HostHealth, now: Millis) -> Vec<Al
     for it in &report.conditions {
         let severity = match it.code.as_str() {
             NO_VIRTUALIZATION | "no_link" | "address_conflict" => Critical,
-            "uplink_degraded" | "clock_wrong" | "disk_unresponsive" => Warning,
+            "uplink_degraded" | "network_settings" | "clock_wrong" | "disk_unresponsive" => Warning,
             _ => continue,
         };
         raise(
@@ -392,7 +392,13 @@ mod tests {
     #[test]
     fn conditions_are_reported_and_raise_alerts() {
         let health = Health::new(Roots::default(), PathBuf::new());
-        let conditions = ["no_link", "no_driver", "uplink_degraded"].map(|code| Condition {
+        let codes = [
+            "no_link",
+            "no_driver",
+            "uplink_degraded",
+            "network_settings",
+        ];
+        let conditions = codes.map(|code| Condition {
             code: code.to_owned(),
             cause: String::new(),
             since: Millis(0),
@@ -402,7 +408,14 @@ mod tests {
         let name = "a".parse().unwrap();
         let found = alerts(HostId::mint(), &name, &health.report(), Millis(0));
         let found: Vec<_> = found.iter().map(|it| (&*it.kind, it.severity)).collect();
-        assert_eq!(found, [("no_link", Critical), ("uplink_degraded", Warning)]);
+        assert_eq!(
+            found,
+            [
+                ("no_link", Critical),
+                ("uplink_degraded", Warning),
+                ("network_settings", Warning)
+            ]
+        );
     }
 
     #[test]
