@@ -164,6 +164,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[On("ceph"), Save, Seeds, Snapshot, RestoreAndRegister, RestoreAndRegister],
     &[On("lun"), Save, Snapshot, RestoreConfiguration, SecondCluster, Migrate],
     &[Save, RestoreConfiguration, ReorderByApply, MemorySnapshot, Schedule, RestoreConfiguration, Register],
+    &[Snapshot, Save, Revert, RestoreConfiguration, RollBack("p2")],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

@@ -3,7 +3,8 @@
 use api::ids::VolumeId;
 use api::volumes::VolumePhase;
 
-use crate::records::vms::snapshots::FrozenDisk;
+use crate::records::files::Files;
+use crate::records::vms::snapshots::{FrozenDisk, SnapshotRecord};
 use crate::records::{Feature, State, VmRecord};
 use crate::transitions::{Step, volumes};
 
@@ -25,13 +26,26 @@ pub(crate) fn recheck(step: &mut Step<'_>, id: VolumeId) {
 /// Runs before a revert.
 pub(crate) fn remember_overlays(state: &State, vm: &mut VmRecord) {
     for snapshot in (vm.snapshots.taken.iter_mut()).filter(|_| state.has(Feature::Survey)) {
-        let former = &mut snapshot.former_overlays;
-        for &FrozenDisk { volume, file } in &snapshot.disks {
-            for file in (state.volume(volume).iter()).flat_map(|it| it.files.over(file)) {
-                former.retain(|it| (it.volume, it.file) != (volume, file));
-                former.insert(0, FrozenDisk { volume, file });
+        for disk in snapshot.disks.clone() {
+            if let Some(volume) = state.volume(disk.volume) {
+                remember_overlays_in(snapshot, volume.id, &volume.files, |_| true);
             }
         }
-        former.truncate(FORMER_OVERLAYS_PER_DISK * snapshot.disks.len());
     }
+}
+
+/// Records those overlays of the snapshot's layer in `files` that are about to be replaced.
+pub(crate) fn remember_overlays_in(
+    snapshot: &mut SnapshotRecord,
+    volume: VolumeId,
+    files: &Files,
+    is_replaced: impl Fn(&u32) -> bool,
+) {
+    let former = &mut snapshot.former_overlays;
+    let disks = snapshot.disks.iter().filter(|it| it.volume == volume);
+    for file in disks.flat_map(|it| files.over(it.file)).filter(is_replaced) {
+        former.retain(|it| (it.volume, it.file) != (volume, file));
+        former.insert(0, FrozenDisk { volume, file });
+    }
+    former.truncate(FORMER_OVERLAYS_PER_DISK * snapshot.disks.len());
 }

@@ -283,6 +283,8 @@ fn follow_snapshots(step: &mut Step<'_>, mut vm: VmRecord, old: &Files, volume: 
     let (mut frozen, mut gone) = (Vec::new(), Vec::new());
     for snapshot in &mut vm.snapshots.taken {
         let proven = snapshots::layer(step.state, snapshot, volume);
+        let is_replaced = |file: &u32| !volume.files.has(*file);
+        transitions::survey::remember_overlays_in(snapshot, volume.id, old, is_replaced);
         for disk in snapshot
             .disks
             .iter_mut()
