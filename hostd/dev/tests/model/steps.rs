@@ -165,6 +165,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[On("lun"), Save, Snapshot, RestoreConfiguration, SecondCluster, Migrate],
     &[Save, RestoreConfiguration, ReorderByApply, MemorySnapshot, Schedule, RestoreConfiguration, Register],
     &[Snapshot, Save, Revert, RestoreConfiguration, RollBack("p2")],
+    &[Snapshot, Save, Grow, RollBackUnnoticed],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

@@ -180,9 +180,12 @@ impl HostVolumes {
                 !state.knows_layer(record, it.number)
                     && (purpose == Purpose::Move || is_in_chain(it, &layers, files))
             });
-            // An image grows when a VM opens it, but a raw head has grown before its record.
-            let is_raw = files.head() == 0 && !has_images && record.linked_to().is_none();
-            let short = (layers.first().map(|it| it.size_bytes))
+            // An image grows when a VM opens it, but a raw layer 0 has grown before its record.
+            let is_raw = !has_images && record.linked_to().is_none();
+            let known = layers
+                .iter()
+                .filter(|it| files.all().any(|n| n == it.number));
+            let short = (known.map(|it| it.size_bytes).max())
                 .filter(|it| is_raw && it.div_ceil(driver::MIB) < record.size.0);
             let sizes = layers.iter().filter(|it| !files.is_over(it.number));
             let most = record.growing_to.unwrap_or(record.size).bytes()?;
