@@ -4,7 +4,7 @@ use std::fs;
 
 use api::vms::VmPhase;
 
-use super::fixture::Sites;
+use super::fixture::{Sites, wait};
 use super::recovery::time_between_points;
 use crate::backups::{PASSPHRASE, REPOSITORY, add_target};
 use crate::lab::Lab;
@@ -45,6 +45,14 @@ fn fail_over_and_back(reader: &mut Reader) {
     sites.main.ok("site sync dr");
     follow(reader, "Recover from an attack or bad data", sites);
     sites.main.cut_power(0);
+    wait("the disks to be copied", || {
+        let volumes = sites.dr.json("volume list");
+        volumes
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["copy"].is_null())
+    });
     follow(reader, "Give up a lost site", sites);
     sites.dr.guest("web").assert_holds(&good);
 }
