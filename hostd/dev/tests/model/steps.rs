@@ -166,6 +166,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Save, RestoreConfiguration, ReorderByApply, MemorySnapshot, Schedule, RestoreConfiguration, Register],
     &[Snapshot, Save, Revert, RestoreConfiguration, RollBack("p2")],
     &[Snapshot, Save, Grow, RollBackUnnoticed],
+    &[On("ceph"), MoveVolume(0), Save, MoveVolume(1), Behind("second"), RollBackUnnoticed],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

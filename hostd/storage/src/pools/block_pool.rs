@@ -712,7 +712,7 @@ impl HostVolumes {
     }
 
     /// Lists this host's volumes in a block pool, by their stored IDs. The last listing serves
-    /// while it has all of them.
+    /// while it has all of them, and none awaits a check.
     pub(crate) async fn list_block(
         &self,
         id: PoolId,
@@ -731,10 +731,15 @@ impl HostVolumes {
                 )
             })
             .unwrap_or_default();
+        let awaits_check = self.places.query(|state| {
+            let mut here = state.volumes().filter(|it| it.host == self.place.host);
+            Some(here.any(|it| it.pool == Some(id) && it.is_unseen()))
+        });
         let mut objects = locked(&pool.listing).clone();
-        if expected
-            .iter()
-            .any(|it| it.1 == VolumePhase::Ready && !objects.contains(&Object::Volume(it.0)))
+        if awaits_check == Some(true)
+            || expected
+                .iter()
+                .any(|it| it.1 == VolumePhase::Ready && !objects.contains(&Object::Volume(it.0)))
         {
             objects = pool.list().await?;
         }
