@@ -71,7 +71,14 @@ impl Run<'_> {
                 self.check_copy("vm_backup_restore @backup", json!({}), backup)
                     .await?;
             }
-            (Step::Replace, Some((backup, _)), _) if self.link == Link::Unprotected => {
+            (Step::Replace, Some((mut backup, _)), _) if self.link == Link::Unprotected => {
+                // The other VM was lost with the hosts, so only its former name is left to match.
+                let did = |step| self.outcome.steps.contains(&step);
+                if did(Step::RenameReferences)
+                    && (did(Step::RestoreConfiguration) || did(Step::RestoreAndRegister))
+                {
+                    backup.vm["start_after"] = json!(ANY);
+                }
                 let project = self.state().vm["project"].clone();
                 self.delete_vm().await?;
                 let request = json!({"name": backup.vm["name"], "keep_identity": true});
