@@ -165,7 +165,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[On("lun"), Save, Snapshot, RestoreConfiguration, SecondCluster, Migrate],
     &[Save, RestoreConfiguration, ReorderByApply, MemorySnapshot, Schedule, RestoreConfiguration, Register],
     &[Snapshot, Save, Revert, RestoreConfiguration, RollBack("p2")],
-    &[Snapshot, Save, Grow, RollBackUnnoticed],
+    &[Snapshot, Save, Grow, RollBackUnnoticed], &[On("lun"), InsertDisk, SwapNames, Register],
     &[On("ceph"), MoveVolume(0), Save, MoveVolume(1), Behind("second"), RollBackUnnoticed],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];

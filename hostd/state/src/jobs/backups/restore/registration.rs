@@ -264,6 +264,11 @@ impl Registration {
                 .extend(is_alternate.then_some(id));
             volume.id = id;
         } else if owner != project {
+            // The name on storage may be out of date, or taken in the project.
+            step.within(owner, |step| {
+                volume.name = free_name(&disk.name, "registering", &step.state.volumes);
+                step.put_volume(volume.clone());
+            });
             let kind = ObjectKind::Volume;
             move_objects(step, project, &[ObjectId { kind, id: id.0 }])?;
         }
