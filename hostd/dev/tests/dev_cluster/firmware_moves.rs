@@ -303,3 +303,23 @@ mod each_phase {
         Ok(())
     }
 }
+
+#[tokio::test]
+async fn the_memory_of_an_unknown_snapshot_follows_its_vm_through_a_block_pool() -> Result<()> {
+    let site = Site::start(2).await?;
+    let spec =
+        from_value(json!({"name": "block", "kind": {"shared_lun": {"luns": ["naa.5101"]}}}))?;
+    site.wait(site.api.pool_create(&spec).await?.task).await?;
+    let saved = |pool: usize| site.folders[pool].join(format!("../suspended/{}.9.kept", site.vm));
+    fs::write(saved(0), "memory")?;
+    for (pool, host) in [("block", "dev-1"), ("two", "dev-2")] {
+        let spec = json!({"pool": pool, "drop_snapshots": true});
+        site.wait(retry(async || site.request("root", spec.clone()).await).await?)
+            .await?;
+        let spec = from_value(json!({"to": host}))?;
+        site.wait(retry(async || Ok(site.api.vm_migrate(site.vm, &spec).await?.task)).await?)
+            .await?;
+    }
+    assert_eq!(fs::read_to_string(saved(1))?, "memory");
+    Ok(())
+}

@@ -88,7 +88,9 @@ impl HostVolumes {
         let mark = self.destination_mark(plan.to, volume.as_ref().is_some_and(|it| it.0.mirrored));
         self.work_in(threads, move |_| {
             if let Some((files, source)) = &mut vm_files {
-                files.snapshots.extend(source.unknown_snapshots(files)?);
+                files
+                    .snapshots
+                    .extend(source.unknown_snapshots(files)?.numbers);
             }
             copy(volume, vm_files, &target, mark.as_ref(), &progress)
         })
@@ -282,7 +284,6 @@ mod tests {
             copies: vec![files.volume],
             part: VmFilesPart::All,
             dropped: Vec::new(),
-            firmware_only: Vec::new(),
         };
         let entries =
             |pool: &FileVolumes| [pool.volume_entries(&files), pool.vm_entries(&others)].concat();

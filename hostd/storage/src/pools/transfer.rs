@@ -72,8 +72,6 @@ pub struct VmFiles {
     pub snapshots: Vec<u32>,
     /// The snapshots that a move leaves behind.
     pub dropped: Vec<u32>,
-    /// Further snapshots, of which only the UEFI variables and TPM state are included.
-    pub firmware_only: Vec<u32>,
     /// The generation whose saved memory is included, if the VM is suspended.
     pub suspended: Option<u64>,
     /// Whether the VM's key label is included.
@@ -95,6 +93,14 @@ pub enum VmFilesPart {
     Firmware,
 }
 
+/// The stored snapshots of a VM that the state lacks, as after a restore of the configuration.
+#[derive(Default)]
+pub(crate) struct UnknownSnapshots {
+    pub(crate) numbers: Vec<u32>,
+    /// How many of them have saved memory.
+    pub(crate) with_memory: u8,
+}
+
 impl VmFiles {
     /// Lists the files of `vm` that a migration transfers, which exclude a suspended VM's memory.
     pub fn of(state: &State, vm: &VmRecord) -> Self {
@@ -108,7 +114,6 @@ impl VmFiles {
             copies: disks.map(|it| it.volume).collect(),
             part: VmFilesPart::All,
             dropped: Vec::new(),
-            firmware_only: Vec::new(),
         }
     }
 }
@@ -282,20 +287,17 @@ impl HostVolumes {
         plan.entries(&self.own)
     }
 
-    /// Tells the destination about stored snapshots that the state lacks, and returns them.
-    async fn announce_unknown(
+    /// The stored snapshots that the state lacks, if the destination can receive them.
+    async fn unknown_snapshots(
         &self,
         store: &Store,
         files: &VmFiles,
-        to: &mut (impl AsyncWrite + Unpin + Send),
-    ) -> Result<Vec<u32>, Fault> {
+    ) -> Result<UnknownSnapshots, Fault> {
         if self.places.query(|it| Some(it.has(Feature::Survey))) != Some(true) {
-            return Ok(Vec::new());
+            return Ok(UnknownSnapshots::default());
         }
         let files = files.clone();
-        let numbers = store.work(move |it| it.unknown_snapshots(&files)).await?;
-        wire::send_unknown(&numbers, to).await?;
-        Ok(numbers)
+        store.work(move |it| it.unknown_snapshots(&files)).await
     }
 
     async fn in_incoming_home<R: Send + 'static>(
@@ -360,18 +362,26 @@ impl Transfers for HostVolumes {
         let mut plan = plan.clone();
         if let Some(files) = &mut plan.vm_files {
             let store = Store::Own(Box::new(self.own.clone()));
-            let unknown = self.announce_unknown(&store, files, to).await?;
-            files.snapshots.extend(unknown);
+            let unknown = self.unknown_snapshots(&store, files).await?;
+            wire::send_unknown(&unknown.numbers, to).await?;
+            files.snapshots.extend(unknown.numbers);
         }
         let mut bytes = wire::send(self.stored_entries(&plan), to).await?;
         if let Some(files) = &mut plan.state_volume {
             let store = self.home(plan.vm, Need::Existing).await?;
             let exists = matches!(store, Store::Shared(_));
-            to.write_u8(exists.into())
-                .await
-                .map_err(DriverError::from)?;
+            let unknown = self.unknown_snapshots(&store, files).await?;
+            // 0 without a state volume; otherwise 1 plus the unknown snapshots with saved memory.
+            to.write_u8(if exists {
+                unknown.with_memory.saturating_add(1)
+            } else {
+                0
+            })
+            .await
+            .map_err(DriverError::from)?;
             if exists {
-                files.firmware_only = self.announce_unknown(&store, files, to).await?;
+                wire::send_unknown(&unknown.numbers, to).await?;
+                files.snapshots.extend(unknown.numbers);
                 bytes += wire::send(store.work(Ok).await?.vm_entries(files), to).await?;
             }
         }
@@ -397,13 +407,20 @@ impl Transfers for HostVolumes {
         }
         wire::receive(&self.own, self.stored_entries(&plan), from).await?;
         if let Some(files) = &mut plan.state_volume
-            && from.read_u8().await.map_err(DriverError::from)? != 0
+            && let Some(extra) = from
+                .read_u8()
+                .await
+                .map_err(DriverError::from)?
+                .checked_sub(1)
         {
-            let (vm, store) = (plan.vm, self.home(plan.vm, Need::Incoming).await?);
+            let (vm, home) = (plan.vm, self.places.of_vm(plan.vm));
+            let store = self
+                .vm_store_with_room(home, vm, Need::Incoming, extra)
+                .await?;
             let pool = store
                 .work(move |pool| pool.remove_vm_files(vm).map(|()| pool))
                 .await?;
-            files.firmware_only = wire::receive_start(from).await?;
+            files.snapshots.extend(wire::receive_start(from).await?);
             wire::receive(&pool, pool.vm_entries(files), from).await?;
         }
         for device in &plan.devices {

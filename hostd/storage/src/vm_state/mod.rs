@@ -48,21 +48,22 @@ pub(crate) enum Need {
 
 /// Enough for the saved memory of every snapshot, of a new snapshot and of two suspensions. Only
 /// what is written takes space, but the time to delete an image grows with its size.
-fn state_bytes(vm: &VmRecord) -> u64 {
+fn state_bytes(vm: &VmRecord, extra: u8) -> u64 {
     let gib = vm.memory_max.unwrap_or(vm.memory).0.div_ceil(1024) + 1;
-    (gib * (vm.snapshots.taken.len() as u64 + 3)) << 30
+    (gib * (vm.snapshots.taken.len() as u64 + u64::from(extra) + 3)) << 30
 }
 
 /// For a pool that allocates all of a state volume, and grows it when more is asked for: the
 /// variables and TPM state, and only the saved memory that exists or is about to.
-fn thick_state_bytes(vm: &VmRecord) -> u64 {
+fn thick_state_bytes(vm: &VmRecord, extra: u8) -> u64 {
     let taken = &vm.snapshots.taken;
     let with_memory = |it: &&SnapshotRecord| it.state == SnapshotState::Memory;
     let is_saved = vm.on_disk.is_some() || vm.phase == VmPhase::Suspending;
     let is_copied = (vm.snapshots.work.as_ref()).is_some_and(|it| it.state.is_some());
     let states = taken.iter().filter(with_memory).count() as u64
         + u64::from(is_saved)
-        + u64::from(is_copied);
+        + u64::from(is_copied)
+        + u64::from(extra);
     THICK_STATE_BYTES_MIN + ((states * vm.saved_state_allocation().0) << 20)
 }
 
@@ -133,6 +134,17 @@ impl HostVolumes {
         vm: VmId,
         need: Need,
     ) -> Result<Store, Fault> {
+        self.vm_store_with_room(pool, vm, need, 0).await
+    }
+
+    /// A state volume also gets room for the saved memory of `extra` further snapshots.
+    pub(crate) async fn vm_store_with_room(
+        &self,
+        pool: Option<PoolId>,
+        vm: VmId,
+        need: Need,
+        extra: u8,
+    ) -> Result<Store, Fault> {
         let is_home = self.places.of_vm(vm) == pool;
         let Some(pool) = self.state_volume_pool(pool)? else {
             return self.store(pool);
@@ -161,9 +173,9 @@ impl HostVolumes {
             true => Some(
                 state
                     .vm(vm)
-                    .map_or(THICK_STATE_BYTES_MIN, thick_state_bytes),
+                    .map_or(THICK_STATE_BYTES_MIN, |it| thick_state_bytes(it, extra)),
             ),
-            false => state.vm(vm).map(state_bytes),
+            false => state.vm(vm).map(|it| state_bytes(it, extra)),
         });
         let size = size.unwrap_or(1 << 30);
         let (shared, data) = (pool.clone(), self.place.data.clone());

@@ -79,24 +79,19 @@ impl HostVolumes {
         {
             let home = self.places.query(|state| state.state_pool(to));
             let source = self.vm_store(from, files.vm, Need::Existing).await?;
-            let (reader, files, any) = source
+            let (reader, files, any, extra) = source
                 .work(move |pool| {
-                    // A state volume has no room for saved memory that the state lacks.
-                    files.firmware_only = pool.unknown_snapshots(&files)?;
+                    let unknown = pool.unknown_snapshots(&files)?;
+                    files.snapshots.extend(unknown.numbers);
                     let mut any = false;
                     for entry in pool.vm_entries(&files) {
                         any |= entry.open()?.is_some();
                     }
-                    Ok((pool, files, any))
+                    Ok((pool, files, any, unknown.with_memory))
                 })
                 .await?;
-            let target = self
-                .vm_store(
-                    home,
-                    files.vm,
-                    if any { Need::Current } else { Need::Existing },
-                )
-                .await?;
+            let need = if any { Need::Current } else { Need::Existing };
+            let target = self.vm_store_with_room(home, files.vm, need, extra).await?;
             // Local storage also stands in for a missing state volume, and must then stay as it is.
             let is_local = |store: &Store| matches!(store, Store::Own(_));
             if !is_local(&target) || (home.is_none() && !is_local(&source)) {

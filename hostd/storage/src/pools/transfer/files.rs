@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use vmm::disk::qcow2::{self, Below, Format};
 
-use super::{VmFiles, VolumeFiles};
+use super::{UnknownSnapshots, VmFiles, VolumeFiles};
 use crate::Overlay;
 use crate::convert::write_sparse;
 use crate::error::{StorageError, at};
@@ -230,9 +230,6 @@ impl FileVolumes {
             paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
             paths.push(self.suspended.kept_path(vm, *number));
         }
-        for number in &files.firmware_only {
-            paths.extend(self.firmware.kept(vm, *number).map(|(_, kept)| kept));
-        }
         paths.extend(files.suspended.map(|it| self.suspended.path(vm, it)));
         let maps = files
             .copies
@@ -250,8 +247,11 @@ impl FileVolumes {
         paths.into_iter().map(optional).chain([tpm]).collect()
     }
 
-    /// The stored snapshots that `files` does not mention, as after a restore of the configuration.
-    pub(crate) fn unknown_snapshots(&self, files: &VmFiles) -> Result<Vec<u32>, StorageError> {
+    /// The stored snapshots that `files` does not mention.
+    pub(crate) fn unknown_snapshots(
+        &self,
+        files: &VmFiles,
+    ) -> Result<UnknownSnapshots, StorageError> {
         let (prefix, mut numbers) = (format!("{}.", files.vm), BTreeSet::new());
         for folder in [self.firmware.folder(), self.suspended.folder()] {
             for entry in fs::read_dir(folder).map_err(at("read", folder))? {
@@ -263,7 +263,11 @@ impl FileVolumes {
             }
         }
         numbers.retain(|it| !files.snapshots.contains(it) && !files.dropped.contains(it));
-        Ok(Vec::from_iter(numbers))
+        let saved = (numbers.iter()).filter(|it| self.suspended.kept_path(files.vm, **it).exists());
+        Ok(UnknownSnapshots {
+            with_memory: saved.count().try_into().unwrap_or(u8::MAX),
+            numbers: Vec::from_iter(numbers),
+        })
     }
 
     /// Fails unless `wanted` bytes can be provisioned. Returns the bytes that can be written.

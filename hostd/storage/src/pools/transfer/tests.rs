@@ -104,7 +104,6 @@ fn full_plan() -> TransferPlan {
     plan.vm_files = Some(VmFiles {
         part: VmFilesPart::All,
         dropped: Vec::new(),
-        firmware_only: Vec::new(),
         vm: plan.vm,
         snapshots: vec![1, 3],
         suspended: None,
