@@ -147,7 +147,7 @@ async fn check_key_server(client: &Client) -> Result<(), Failure> {
     for host in hosts.iter().filter(|it| it.phase == HostPhase::Up) {
         let report = status.hosts.iter().find(|it| it.host == host.id);
         if let Some(problem) = report.and_then(|it| it.problem.as_ref())
-            && !(has_unused_key && problem.contains("was refused"))
+            && !(has_unused_key && may_concern_one_key(&host.version, problem))
         {
             return Err(Failure::Ended(format!(
                 "host {} cannot fetch its keys: {problem}; restore the key server, then run this \
@@ -157,6 +157,11 @@ async fn check_key_server(client: &Client) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Hosts of 0.4.0 say so only in their message. Later hosts check the keys in use themselves.
+fn may_concern_one_key(version: &str, problem: &str) -> bool {
+    !version.starts_with("0.4.") || problem.contains("was refused")
 }
 
 async fn drive(
@@ -481,5 +486,17 @@ impl Step<'_> {
 
     fn note(&self, text: &str) {
         note(&format!("{}: {text}", self.host.name));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::may_concern_one_key;
+
+    #[test]
+    fn only_a_host_of_0_4_is_judged_by_its_message() {
+        assert!(may_concern_one_key("0.4.0", "Get was refused: not found"));
+        assert!(!may_concern_one_key("0.4.0", "connection refused"));
+        assert!(may_concern_one_key("0.5.0", "the server has no such key"));
     }
 }
