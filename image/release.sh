@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Packs the release archive OUT/NAME.tar.gz and its checksum. `make release` calls this script.
+# Writes the release archive OUT/NAME.tar.gz, its parts as single downloads, and a checksum for each.
+# `make release` calls this script.
 set -euo pipefail
 umask 022
 
@@ -27,9 +28,26 @@ mkdir "$tree/completions"
 (cd "$tree" && find . -type f -printf '%P\0' | LC_ALL=C sort -z | xargs -0 sha256sum) >"$work/sums"
 mv "$work/sums" "$tree/SHA256SUMS"
 
-# Fixed order, owners and times make the archive depend only on its contents.
-tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner \
-    --mtime="@${SOURCE_DATE_EPOCH:-946684800}" -c "$name" | gzip -n >"$work/$name.tar.gz"
-(cd "$work" && sha256sum "$name.tar.gz" >"$name.tar.gz.sha256")
-mv "$work/$name.tar.gz" "$work/$name.tar.gz.sha256" "$out/"
-echo "wrote $out/$name.tar.gz"
+downloads=$work/.downloads
+mkdir "$downloads"
+
+# pack ARCHIVE PATH...: fixed order, owners and times make an archive depend only on its contents.
+pack() {
+    tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner \
+        --mtime="@${SOURCE_DATE_EPOCH:-946684800}" -c "${@:2}" | gzip -n >"$downloads/$1"
+}
+tools=("$name"/{LICENSE,bin,completions})
+if [ -d "$tree/integrations" ]; then tools+=("$name/integrations"); fi
+pack "$name.tar.gz" "$name"
+pack "$name-pxe.tar.gz" "$name"/{LICENSE,pxe}
+pack "$name-tools.tar.gz" "${tools[@]}"
+mv "$tree/limiquantix.iso" "$downloads/$name.iso"
+mv "$tree/limiquantix.efi" "$downloads/$name.efi"
+mv "$tree/sbom.cdx.json" "$downloads/$name.cdx.json"
+
+for path in "$downloads"/*; do
+    file=${path##*/}
+    (cd "$downloads" && sha256sum "$file" >"$file.sha256")
+    mv "$path" "$path.sha256" "$out/"
+    echo "wrote $out/$file"
+done

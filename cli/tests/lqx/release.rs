@@ -45,3 +45,27 @@ fn the_release_archive_verifies_and_its_lqx_runs_outside_the_checkout() {
         "{text}"
     );
 }
+
+#[test]
+fn the_single_downloads_verify_and_add_up_to_the_archive() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"mkdir -p dist/{pxe,integrations} whole; echo '#!/bin/sh' >lqx
+        for file in sbom.cdx.json limiquantix.{iso,efi} pxe/boot.ipxe integrations/client.whl; do
+            echo $file >dist/$file
+        done
+        "$0" release lqx dist out; tar -C whole -xf out/release.tar.gz; cd out
+        sha256sum -c release{.iso,.efi,.cdx.json,-pxe.tar.gz,-tools.tar.gz}.sha256
+        tar xf release-tools.tar.gz; test -x release/bin/lqx
+        test "$(ls -m release)" = 'LICENSE, bin, completions, integrations'
+        tar xf release-pxe.tar.gz; mv release.cdx.json release/sbom.cdx.json
+        mv release.iso release/limiquantix.iso; mv release.efi release/limiquantix.efi
+        cd release; sha256sum -c ../../whole/release/SHA256SUMS"#;
+    let run = Command::new("bash")
+        .args(["-exc", script])
+        .arg(repository().join("image/release.sh"))
+        .env("LC_ALL", "C")
+        .current_dir(&dir)
+        .output()
+        .unwrap();
+    assert!(run.status.success(), "{run:?}");
+}
