@@ -54,6 +54,11 @@ impl Default for Buffer {
 }
 
 impl Buffer {
+    /// Moves the memory out. This buffer is unusable until it is replaced.
+    pub(super) fn take(&mut self) -> Self {
+        Self(std::mem::take(&mut self.0))
+    }
+
     pub(super) fn bytes(&mut self) -> &mut [u8] {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
         &mut self.0[start..][..BATCH_BYTES]
@@ -63,7 +68,7 @@ impl Buffer {
 /// Extents that have been read from a disk.
 #[derive(Default)]
 pub(super) struct Batch {
-    buffer: Buffer,
+    pub(super) buffer: Buffer,
     used: usize,
     /// Ranges of the disk and their positions in the buffer; `None` for zeroes.
     parts: Vec<(Range<u64>, Option<usize>)>,
@@ -73,6 +78,10 @@ impl Batch {
     pub(super) fn clear(&mut self) {
         self.used = 0;
         self.parts.clear();
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -89,48 +98,46 @@ impl Batch {
         let mut at = range.start;
         while at < range.end && !self.is_full() {
             let room = (BATCH_BYTES - self.used) as u64 / BLOCK_BYTES * BLOCK_BYTES;
-            let limit = range.end.min(at + room);
-            let mut end = at;
-            while end < limit && has_data(disk, end..limit.min(end + BLOCK_BYTES))? {
-                end = limit.min(end + BLOCK_BYTES);
-            }
-            if end > at {
-                self.read_data(disk, at..end)?;
-            } else {
-                let (allocation, len) = disk.allocation(at, range.end - at)?;
-                end = range.end.min(at + (len / BLOCK_BYTES).max(1) * BLOCK_BYTES);
-                match allocation {
-                    Allocation::Backing => {}
-                    Allocation::Hole | Allocation::Zero => self.push(at..end, None),
-                    // A file system may report a preallocated range as data once it is cached.
-                    Allocation::Data => {
-                        end = end.min(limit);
-                        self.read_data(disk, at..end)?;
-                    }
+            let (allocation, mut blocks) = first_blocks(disk, at..range.end)?;
+            match allocation {
+                Allocation::Backing => {}
+                Allocation::Hole | Allocation::Zero => self.push(blocks.clone(), None),
+                Allocation::Data => {
+                    blocks.end = blocks.end.min(at + room);
+                    self.read_data(disk, blocks.clone())?;
                 }
             }
-            at = end;
+            at = blocks.end;
         }
         Ok(at)
     }
 
-    fn read_data(&mut self, disk: &mut dyn DiskBackend, range: Range<u64>) -> io::Result<()> {
+    pub(super) fn read_data(
+        &mut self,
+        disk: &mut dyn DiskBackend,
+        range: Range<u64>,
+    ) -> io::Result<()> {
         let len = (range.end - range.start) as usize;
         read(
             disk,
             range.start,
             &mut self.buffer.bytes()[self.used..][..len],
         )?;
+        self.add_data(range);
+        Ok(())
+    }
+
+    /// Adds a range whose content is at the start of the unused part of the buffer.
+    pub(super) fn add_data(&mut self, range: Range<u64>) {
         for start in range.clone().step_by(BLOCK_BYTES as usize) {
             let len = BLOCK_BYTES.min(range.end - start);
             let zero = is_zero(&self.buffer.bytes()[self.used..][..len as usize]);
             self.push(start..start + len, (!zero).then_some(self.used));
             self.used += len as usize;
         }
-        Ok(())
     }
 
-    fn push(&mut self, range: Range<u64>, position: Option<usize>) {
+    pub(super) fn push(&mut self, range: Range<u64>, position: Option<usize>) {
         match self.parts.last_mut() {
             Some((last, at)) if last.end == range.start && at.is_some() == position.is_some() => {
                 last.end = range.end;
@@ -152,10 +159,17 @@ impl Batch {
     }
 }
 
-/// Whether a block has to be read: it holds data, or its parts are allocated differently.
-fn has_data(disk: &mut dyn DiskBackend, block: Range<u64>) -> io::Result<bool> {
-    let (allocation, len) = disk.allocation(block.start, block.end - block.start)?;
-    Ok(allocation == Allocation::Data || block.start + len < block.end)
+/// The blocks at the start of `range` that are allocated alike. A mixed block counts as data.
+pub(super) fn first_blocks(
+    disk: &mut dyn DiskBackend,
+    Range { start, end }: Range<u64>,
+) -> io::Result<(Allocation, Range<u64>)> {
+    let (allocation, len) = disk.allocation(start, end - start)?;
+    let end = end.min(start + (len / BLOCK_BYTES).max(1) * BLOCK_BYTES);
+    match start + len < end {
+        true => Ok((Allocation::Data, start..end)),
+        false => Ok((allocation, start..end)),
+    }
 }
 
 pub(super) fn is_zero(bytes: &[u8]) -> bool {

@@ -6,9 +6,9 @@
 //!   migration, move, snapshot ───────► DiskHandle ┘
 //! ```
 //! A handle waits for the guest's requests in flight before it uses the backend, and keeps their
-//! completions for the worker. A copy therefore never races with a write, and a handle works
-//! whether the device is running, paused or not yet activated. The completion event stays the same
-//! when the backend is replaced.
+//! completions for the worker. Only the reads of a [mirror](super::mirror) run beside them. A
+//! handle works whether the device is running, paused or not yet activated. The completion event
+//! stays the same when the backend is replaced.
 
 #![allow(unsafe_code)] // UNSAFETY: the caller's guarantee about buffers is passed to the backend.
 
@@ -27,6 +27,7 @@ use super::chain::Chain;
 use super::checkpoints::ChangeLog;
 use super::extents::Buffer;
 use super::lanes::Bypass;
+use super::mirror::MIRROR_TOKEN;
 use super::moving::Replica;
 use super::point_in_time::{Copier, Preserved};
 use super::qcow2::Format;
@@ -155,6 +156,10 @@ pub(super) struct Disk {
     /// `None` once the disk is detached.
     pub(super) chain: Option<Chain>,
     pub(super) dirty: Option<DirtyBitmap>,
+    /// Data that the mirror has taken from `dirty`, and has yet to read.
+    pub(super) planned: VecDeque<Range<u64>>,
+    /// Completions that the mirror has not collected.
+    pub(super) mirror_reads: Vec<(u64, io::Result<u32>)>,
     /// What the next mirror has to copy.
     pub(super) usage: Option<Usage>,
     pub(super) replica: Option<Replica>,
@@ -171,8 +176,8 @@ pub(super) struct Disk {
     pub(super) prepared: Option<super::qcow2::Backing>,
     /// The rings of the I/O threads, if the disk has several.
     pub(super) bypasses: Vec<Arc<Mutex<Bypass>>>,
-    /// Guest requests that the backend has not completed.
-    in_flight: usize,
+    /// Requests of the guest and the mirror that the backend has not completed.
+    pub(super) in_flight: usize,
     /// Completions that the worker has not collected.
     pub(super) completed: VecDeque<(u64, io::Result<u32>)>,
 }
@@ -209,7 +214,7 @@ impl Disk {
         }
     }
 
-    /// Completes every guest request in flight, on the replica as well.
+    /// Completes every request in flight, on the replica as well.
     fn drain(&mut self) {
         self.drain_bypasses();
         while let Some(backend) = self.backend.as_mut().filter(|_| self.in_flight > 0) {
@@ -220,12 +225,15 @@ impl Disk {
     }
 
     /// Takes the backend's completions, without waiting.
-    fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         if let Some(backend) = &mut self.backend {
             backend.complete(&mut |token, result| {
                 if let Some(result) = self.copier.filter(token, result) {
                     self.in_flight -= 1;
-                    self.completed.push_back((token, result));
+                    match token & MIRROR_TOKEN {
+                        0 => self.completed.push_back((token, result)),
+                        _ => self.mirror_reads.push((token, result)),
+                    }
                 }
             });
         }
@@ -296,11 +304,16 @@ impl DiskHandle {
         }
         let mut disk = locked(&self.0.disk);
         disk.drain();
+        self.wake_worker(&disk);
+        disk
+    }
+
+    /// Signals the guest's completions that this thread has collected.
+    pub(super) fn wake_worker(&self, disk: &Disk) {
         if !disk.completed.is_empty() {
             // Fails only if the counter overflows, and then the event is readable anyway.
             let _ = self.0.event.write(1);
         }
-        disk
     }
 
     /// Like [`Self::quiesce`], for I/O that needs the machine's lease.

@@ -2,11 +2,21 @@
 //!
 //! The source reads [`Extent`]s from a [`Tracker`]. The destination, an empty top file over the
 //! same backing files, applies them in order. The two disks are equal whenever the tracker is clean.
+//!
+//! Blocks are marked clean only while no request is in flight, many batches ahead of their reads.
+//! The reads then run beside the guest's requests. A write that races with one has marked its
+//! blocks dirty again, so whatever the read returns for them is replaced later.
+
+#[cfg(test)]
+mod race_tests;
+mod reads;
 
 use std::io;
+use std::ops::Range;
 
+pub(super) use self::reads::MIRROR_TOKEN;
 use super::Allocation;
-use super::bitmap::DirtyBitmap;
+use super::bitmap::{BLOCK_BYTES, DirtyBitmap};
 use super::extents::{self, Batch};
 pub use super::extents::{BATCH_BYTES, Extent};
 use super::handle::{Disk, DiskHandle, closed, locked};
@@ -15,6 +25,8 @@ use super::handle::{Disk, DiskHandle, closed, locked};
 const SCAN_QUERIES: usize = 64;
 /// The longest run of dirty blocks that is examined at once: 256 MiB.
 const RUN_BLOCKS: u64 = 4096;
+/// The most allocation queries for one plan, which holds at most [`RUN_BLOCKS`] of data.
+const PLAN_QUERIES: usize = 256;
 
 /// Records the changes to a disk until it is dropped.
 pub struct Tracker {
@@ -22,6 +34,30 @@ pub struct Tracker {
     batch: Batch,
     /// Reading continues here, so that a busy region cannot starve the rest of the disk.
     cursor: u64,
+}
+
+impl Disk {
+    /// What the mirror has yet to read.
+    pub(super) fn dirty_bytes(&self) -> u64 {
+        let planned: u64 = self.planned.iter().map(|it| it.end - it.start).sum();
+        planned + self.dirty.as_ref().map_or(0, DirtyBitmap::dirty_bytes)
+    }
+
+    /// Takes as many planned ranges as fit into a batch.
+    fn take_planned(&mut self) -> Vec<Range<u64>> {
+        let (mut ranges, mut room) = (Vec::new(), BATCH_BYTES as u64);
+        while room > 0
+            && let Some(range) = self.planned.pop_front()
+        {
+            let end = range.end.min(range.start + room);
+            if end < range.end {
+                self.planned.push_front(end..range.end);
+            }
+            room -= (end - range.start).next_multiple_of(BLOCK_BYTES);
+            ranges.push(range.start..end);
+        }
+        ranges
+    }
 }
 
 impl DiskHandle {
@@ -72,8 +108,13 @@ impl DiskHandle {
     }
 
     pub(crate) fn dirty_bytes(&self) -> u64 {
-        let disk = locked(&self.0.disk);
-        disk.dirty.as_ref().map_or(0, DirtyBitmap::dirty_bytes)
+        locked(&self.0.disk).dirty_bytes()
+    }
+
+    /// Waits for the requests in flight. [`Tracker::read_next`] may pass those of the guest to
+    /// Linux, which can cancel them when the calling thread exits.
+    pub fn settle(&self) {
+        drop(self.quiesce());
     }
 
     /// Writes an extent, which may come from an untrusted source. Durable after [`Self::flush`].
@@ -121,13 +162,46 @@ impl Tracker {
 
     /// Reads the next dirty blocks, at most [`BATCH_BYTES`] of data, and marks them clean. Returns
     /// no extents only if the whole disk is clean.
+    /// Call [`DiskHandle::settle`] before the thread exits.
     ///
     /// # Errors
     /// The copy is incomplete and must be abandoned.
     pub fn read_next(&mut self) -> io::Result<Vec<Extent<'_>>> {
         let handle = self.disk.clone();
-        let mut disk = handle.quiesce_leased()?;
-        self.read_from(&mut disk)
+        self.batch.clear();
+        while self.batch.is_empty() && locked(&handle.0.disk).planned.is_empty() {
+            let mut disk = handle.quiesce_leased()?;
+            self.plan(&mut disk)?;
+            if disk.dirty_bytes() == 0 {
+                return Ok(self.batch.extents());
+            }
+        }
+        let ranges = locked(&handle.0.disk).take_planned();
+        handle.read_ranges(&ranges, &mut self.batch)?;
+        Ok(self.batch.extents())
+    }
+
+    /// Takes the next dirty blocks of a quiesced disk: zeroes into the batch, data into the plan.
+    fn plan(&mut self, disk: &mut Disk) -> io::Result<()> {
+        let (Some(backend), Some(dirty)) = (disk.backend.as_deref_mut(), &mut disk.dirty) else {
+            return Err(closed());
+        };
+        let mut room = RUN_BLOCKS;
+        for _ in 0..PLAN_QUERIES {
+            let Some(run) = dirty.next_run(self.cursor, room).filter(|_| room > 0) else {
+                break;
+            };
+            let (allocation, range) = extents::first_blocks(backend, run)?;
+            self.cursor = range.end;
+            dirty.clear(range.clone());
+            if allocation == Allocation::Data {
+                room -= (range.end - range.start).div_ceil(BLOCK_BYTES);
+                disk.planned.push_back(range);
+            } else if allocation != Allocation::Backing {
+                self.batch.push(range, None);
+            }
+        }
+        Ok(())
     }
 
     /// [`Self::read_next`] for a caller that has quiesced the disk.
@@ -135,6 +209,7 @@ impl Tracker {
         let (Some(backend), Some(dirty)) = (disk.backend.as_deref_mut(), &mut disk.dirty) else {
             return Err(closed());
         };
+        disk.planned.drain(..).for_each(|range| dirty.mark(range));
         self.batch.clear();
         while !self.batch.is_full()
             && let Some(run) = dirty.next_run(self.cursor, RUN_BLOCKS)
@@ -148,6 +223,8 @@ impl Tracker {
 
 impl Drop for Tracker {
     fn drop(&mut self) {
-        locked(&self.disk.0.disk).dirty = None;
+        let mut disk = locked(&self.disk.0.disk);
+        disk.dirty = None;
+        disk.planned.clear();
     }
 }

@@ -128,7 +128,7 @@ pub(super) fn scribble(disk: &mut dyn DiskBackend, seed: &mut u64, count: usize)
 }
 
 /// Copies until the tracker is clean. Returns the bytes of data.
-fn catch_up(tracker: &mut Tracker, to: &DiskHandle) -> usize {
+pub(super) fn catch_up(tracker: &mut Tracker, to: &DiskHandle) -> usize {
     let mut data = 0;
     loop {
         let extents = tracker.read_next().unwrap();
@@ -144,7 +144,11 @@ fn catch_up(tracker: &mut Tracker, to: &DiskHandle) -> usize {
     }
 }
 
-fn synchronized(handle: &DiskHandle, to: &Volume, mut meanwhile: impl FnMut()) -> DiskMove {
+pub(super) fn synchronized(
+    handle: &DiskHandle,
+    to: &Volume,
+    mut meanwhile: impl FnMut(),
+) -> DiskMove {
     let moving = DiskMove::start(handle.clone(), to.files()).unwrap();
     while !moving.status().synchronized {
         assert_eq!(moving.status().error, None);

@@ -253,6 +253,7 @@ impl DiskMove {
             move || {
                 if let Err(error) = copier.synchronize(replica) {
                     copier.stop(&error);
+                    copier.disk.settle();
                 }
             },
         )?;
@@ -262,12 +263,18 @@ impl DiskMove {
     /// Quiesces the disk, unless the move has failed or was aborted.
     fn proceed(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk.quiesce_leased()?;
+        self.report(disk.dirty_bytes())?;
+        Ok(disk)
+    }
+
+    /// Records the progress. Fails if the move has failed or was aborted.
+    fn report(&self, bytes_left: u64) -> io::Result<()> {
         let mut status = locked(&self.status);
-        status.bytes_left = disk.dirty.as_ref().map_or(0, |dirty| dirty.dirty_bytes());
+        status.bytes_left = bytes_left.min(self.disk.size());
         status.bytes_total = status.bytes_total.max(status.bytes_left);
         match &status.error {
             Some(error) => Err(io::Error::other(error.clone())),
-            None => Ok(disk),
+            None => Ok(()),
         }
     }
 
@@ -287,7 +294,8 @@ impl DiskMove {
         for _ in 0..PASSES_MAX {
             let before = tracker.bytes_left();
             for _ in 0..before.div_ceil(BATCH_BYTES as u64) {
-                let extents = tracker.read_from(&mut *self.proceed()?)?;
+                self.report(tracker.bytes_left())?;
+                let extents = tracker.read_next()?;
                 if extents.is_empty() {
                     break;
                 }

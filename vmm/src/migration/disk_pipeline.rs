@@ -32,21 +32,25 @@ impl Mirror<'_> {
         let dirty = self.tracker.bytes_left();
         let budget = if devices_stopped { u64::MAX } else { dirty };
         if dirty <= BATCH_BYTES as u64 {
-            return self.read(budget, &mut |payload, length| {
+            let result = self.read(budget, &mut |payload, length| {
                 advance(length);
                 stream.queue(Kind::Disk, &payload).map(|()| payload)
             });
+            self.disk.handle.settle();
+            return result;
         }
         thread::scope(|scope| {
             let ((to_send, filled), (to_fill, emptied)) = (channel(), channel());
             // The reader holds one more buffer.
             (1..DEPTH).for_each(|_| drop(to_fill.send(Vec::new())));
             let read = move || {
-                self.read(budget, &mut |payload, length| {
+                let result = self.read(budget, &mut |payload, length| {
                     // If sending has failed, its error is the one that is reported.
                     drop(to_send.send((payload, length)));
                     emptied.recv().map_err(|_| MigrationError::Aborted)
-                })
+                });
+                self.disk.handle.settle();
+                result
             };
             let reader = thread_named("migration-disk").spawn_scoped(scope, read);
             let reader = reader.map_err(host("start a migration thread"))?;
