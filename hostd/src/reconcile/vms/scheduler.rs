@@ -3,12 +3,15 @@
 //! Each change and each timer begins a round, in which a VM gets at most one step. A VM that is
 //! still busy, or finds no free slot, gets its step when a running one ends. Steps are always
 //! planned afresh, and the running ones are polled by the same task, so none advances meanwhile.
+//!
+//! The VMs that use the same pools form a lane. Each lane has a few slots even when the host's
+//! are taken, so a hung pool delays only its own VMs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::discriminant;
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
-use api::ids::{ImageId, VmId};
+use api::ids::{ImageId, PoolId, VmId};
 use api::units::Millis;
 use futures_util::FutureExt as _;
 use hostd_state::{State, VmReport, Want};
@@ -28,10 +31,10 @@ use crate::workers::Workers;
 
 /// The pause between rounds while a VM waits for something that causes no event.
 const SOON: Duration = Duration::from_millis(500);
-/// How many VMs a host launches at a time for each CPU, and at least.
+/// How many VMs a host launches at a time for each CPU, and at least for each lane.
 const LAUNCHES_PER_CPU: usize = 2;
 const LAUNCHES_MIN: usize = 4;
-/// The most running steps of one kind. Each may run a storage program in the host's reserve.
+/// The most slots for steps of one kind. Each may run a storage program in the host's reserve.
 const STEPS_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -40,9 +43,19 @@ enum Work {
     Media(Vec<Option<ImageId>>),
 }
 
+impl Work {
+    fn kind(&self) -> Option<Discriminant<Step>> {
+        match self {
+            Self::Step(step) => Some(discriminant(step)),
+            Self::Media(_) => None,
+        }
+    }
+}
+
 /// The running or last work of a VM.
 struct Attempt {
     work: Work,
+    lane: Vec<PoolId>,
     round: u64,
     /// When this work last failed, and the pause before it is repeated.
     failure: Option<(Instant, Duration)>,
@@ -70,13 +83,11 @@ impl Schedule<'_> {
         self.attempts.get(&vm).filter(|it| it.work == *work)
     }
 
-    fn running_like(&self, work: &Work) -> usize {
-        let kind = |work: &Work| match work {
-            Work::Step(step) => Some(discriminant(step)),
-            Work::Media(_) => None,
-        };
-        let alike = (self.attempts.iter()).filter(|it| kind(&it.1.work) == kind(work));
-        alike.filter(|it| self.running.contains(it.0)).count()
+    /// The lane of each running step of this kind.
+    fn running_like(&self, work: &Work) -> Vec<&Vec<PoolId>> {
+        let alike = (self.attempts.iter()).filter(|it| it.1.work.kind() == work.kind());
+        let running = alike.filter(|it| self.running.contains(it.0));
+        running.map(|it| &it.1.lane).collect()
     }
 
     fn ended(&mut self, (vm, result): (VmId, Result<(), RoundError>)) {
@@ -147,7 +158,8 @@ impl<A: Agreed, L: Launcher, V: Volumes, I: Images, N: Links> VmReconciler<A, L,
 
         let cpus = |state: &State| state.host(self.host).map_or(0, |it| it.inventory.cpus);
         let slots = LAUNCHES_MIN.max(self.agreed.read(cpus) as usize * LAUNCHES_PER_CPU);
-        let starting = being_launched(&have);
+        have.retain(|it| being_launched(std::slice::from_ref(it)) > 0);
+        let starting = Vec::from_iter(have.iter().map(|it| self.lane(it.vm)));
         let asked = BTreeSet::from_iter(want.iter().filter(|it| it.asked).map(|it| it.vm));
         // Repetitions go last, so that VMs which wait for a lock cannot keep all slots.
         due.sort_by_key(|(vm, work)| {
@@ -159,16 +171,20 @@ impl<A: Agreed, L: Launcher, V: Volumes, I: Images, N: Links> VmReconciler<A, L,
         for (vm, work) in due {
             let failure = schedule.earlier(vm, &work).and_then(|it| it.failure);
             // A start that a user waits for is not held back by the processes that are starting.
-            let free = match work {
-                Work::Step(Step::Launch(_)) if !asked.contains(&vm) => {
-                    slots.saturating_sub(starting)
-                }
-                _ => slots,
+            let starting = match work {
+                Work::Step(Step::Launch(_)) if !asked.contains(&vm) => &starting[..],
+                _ => &[],
             };
+            let (lane, alike) = (self.lane(vm), schedule.running_like(&work));
+            let has_slot = alike.len() < slots.saturating_sub(starting.len()).min(STEPS_MAX)
+                || (alike.into_iter().chain(starting))
+                    .filter(|it| **it == lane)
+                    .count()
+                    < LAUNCHES_MIN;
             if schedule.running.contains(&vm)
                 || (schedule.attempts.get(&vm)).is_some_and(|it| it.round == round)
                 || failure.is_some_and(|(at, pause)| at.elapsed() < pause)
-                || schedule.running_like(&work) >= free.min(STEPS_MAX)
+                || !has_slot
             {
                 continue;
             }
@@ -178,6 +194,7 @@ impl<A: Agreed, L: Launcher, V: Volumes, I: Images, N: Links> VmReconciler<A, L,
                 vm,
                 Attempt {
                     work,
+                    lane,
                     round,
                     failure,
                 },
@@ -188,6 +205,13 @@ impl<A: Agreed, L: Launcher, V: Volumes, I: Images, N: Links> VmReconciler<A, L,
             true => IDLE,
             false => SOON,
         }
+    }
+
+    fn lane(&self, vm: VmId) -> Vec<PoolId> {
+        self.agreed.read(|state| {
+            let is_used = |id: &PoolId| state.vm(vm).is_some_and(|it| state.vm_uses_pool(it, *id));
+            state.pools().map(|it| it.id).filter(is_used).collect()
+        })
     }
 
     /// All that there is to do. A VM's most urgent work comes first.

@@ -149,9 +149,9 @@ async fn unrelated_changes_neither_cause_nor_delay_a_repair() {
 const OPEN: Duration = Duration::from_secs(2);
 
 /// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each has a disk
-/// that takes [`OPEN`] to open. The clock is simulated.
+/// that takes [`OPEN`] to open. Only `world.vm` is in a pool. The clock is simulated.
 async fn with_slow_disks(count: usize) -> (World, Vec<VmId>) {
-    let world = World::new();
+    let (world, ..) = World::in_pool().await;
     world.agreed.edit("\"cpus\":2", "\"cpus\":8");
     world.agreed.edit("\"memory\":4096", "\"memory\":65536");
     let (host, mut vms) = (world.host, Vec::new());
@@ -237,5 +237,18 @@ async fn vms_that_wait_for_their_storage_do_not_keep_all_slots() {
     world.agreed.until(were_tried, OPEN * 3).await;
     world.hands.volumes.away(None);
     reach(&world, &vms, VmPhase::Running, OPEN * 3).await;
+    reconcilers.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn launches_on_hung_storage_hold_up_none_in_another_pool() {
+    let (world, _) = with_slow_disks(20).await;
+    world.hands.volumes.delay_opens(OPEN * 1000);
+    let reconcilers = world.spawn();
+    sleep(OPEN).await;
+    world.hands.volumes.delay_opens(Duration::ZERO);
+    world.start();
+    reach(&world, &[world.vm], VmPhase::Running, OPEN).await;
+    assert_eq!(world.launched(), [world.vm]);
     reconcilers.shutdown().await;
 }
