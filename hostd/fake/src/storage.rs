@@ -105,9 +105,16 @@ impl FakeVolumes {
         self.held.send_replace(held);
     }
 
-    /// Makes each later open of a volume take this long.
+    /// Makes each later open of a volume, and each creation of an overlay, take this long.
     pub fn delay_opens(&self, delay: Duration) {
         *lock(&self.open_delay) = Some(delay);
+    }
+
+    async fn delay(&self) {
+        let delay = *lock(&self.open_delay);
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
+        }
     }
 
     /// What a volume was copied from, if it was.
@@ -186,6 +193,7 @@ impl Overlays for FakeVolumes {
         _size_bytes: u64,
         _running: bool,
     ) -> Result<(), Fault> {
+        self.delay().await;
         self.works()?;
         self.has_file(overlay.volume, on)?;
         lock(&self.overlays).insert(overlay);
@@ -309,10 +317,7 @@ impl Volumes for FakeVolumes {
     }
 
     async fn open(&self, volume: VolumeId, _read_only: bool) -> Result<File, Fault> {
-        let delay = *lock(&self.open_delay);
-        if let Some(delay) = delay {
-            tokio::time::sleep(delay).await;
-        }
+        self.delay().await;
         if let Some(fault) = lock(&self.away).clone() {
             return Err(fault);
         }

@@ -30,6 +30,7 @@ use crate::storage::transfer::Transfers;
 use crate::storage::{Images, Volumes};
 pub use crate::vms::Hands;
 use crate::vms::{Launcher, Migrator};
+use crate::workers::Workers;
 
 pub(crate) mod checkpoints;
 mod datastores;
@@ -380,6 +381,23 @@ async fn drive<R: Reconciler>(
             () = tokio::time::sleep(pause) => {}
             // A failing round is not repeated faster because something else changes.
             () = any(&mut wakes), if !failing => tokio::time::sleep(SETTLE).await,
+        }
+    }
+}
+
+/// A round whose jobs do not wait for each other: while any runs, `add` begins those that have
+/// become due, once a second. Returns the first error, or the shortest pause that a job asked for.
+async fn overlapping<'a, K: PartialEq + std::fmt::Debug>(
+    mut add: impl FnMut(&mut Workers<'a, K, Result<Duration, RoundError>>),
+) -> Result<Duration, RoundError> {
+    let (mut workers, mut outcome) = (Workers::new(), Ok(IDLE));
+    loop {
+        add(&mut workers);
+        let next = tokio::time::Instant::now() + Duration::from_secs(1);
+        while let Ok(ended) = tokio::time::timeout_at(next, workers.next_ended()).await {
+            let Some(ended) = ended else { return outcome };
+            let ended = ended.inspect_err(|error| warn!(%error, "a job failed; retrying"));
+            outcome = outcome.and_then(|pause: Duration| Ok(pause.min(ended?)));
         }
     }
 }

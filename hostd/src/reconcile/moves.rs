@@ -13,6 +13,7 @@ use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::pools::{PoolKind, PoolPhase};
 use api::units::Percent;
 use api::vms::VmPhase;
+use futures_util::TryFutureExt as _;
 use hostd_state::encryption::KeyOwner;
 use hostd_state::moves::mark::MoveMark;
 use hostd_state::moves::{Move, MoveReport, MoveStage};
@@ -25,14 +26,13 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 use vmm::disk::moving::MoveStep;
 
-use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use super::{Agreed, Hands, Reconciler, RoundError, overlapping};
 use crate::storage::driver::DriverError;
 use crate::storage::moves::{Leftover, MovePlan, Rekey};
 use crate::storage::pools::Pools;
 use crate::storage::transfer::{VmFiles, VmFilesPart, VolumeFiles};
 use crate::storage::{Volumes, passes};
 use crate::vms::{Launcher, Phase, fault};
-use crate::workers::Workers;
 
 /// The interval of retries and of progress reports.
 const RETRY: Duration = Duration::from_secs(1);
@@ -526,9 +526,7 @@ where
     async fn round(&self) -> Result<Duration, RoundError> {
         let reopened = self.reopen_abandoned_firmware().await;
         // Inline, because a move must not restart after a panic: its copy may still be writing.
-        let mut workers = Workers::<VolumeId, Result<(), RoundError>>::new();
-        let mut outcome = reopened.map(|()| IDLE);
-        loop {
+        let moves = overlapping(|workers| {
             let wanted: Vec<_> = self.agreed.read(|state| {
                 let moves = state
                     .volumes()
@@ -543,19 +541,10 @@ where
             }
             for (id, moving) in wanted {
                 if moving.stage != MoveStage::Copying || workers.has_room(COPIES_MAX, &copies) {
-                    workers.add_inline(id, Box::pin(self.advance(id, moving)));
+                    workers.add_inline(id, Box::pin(self.advance(id, moving).map_ok(|()| RETRY)));
                 }
             }
-            let all = async {
-                while let Some(result) = workers.next_ended().await {
-                    if outcome.is_ok() {
-                        outcome = result.map(|()| RETRY);
-                    }
-                }
-            };
-            if timeout(RETRY, all).await.is_ok() {
-                return outcome;
-            }
-        }
+        });
+        reopened.and(moves.await)
     }
 }

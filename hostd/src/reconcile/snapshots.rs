@@ -12,14 +12,13 @@ use api::ids::{HostId, TaskId, VmId};
 use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
-use futures_util::future::join_all;
 use hostd_state::intents::VOLUME_CHANGED;
 use hostd_state::vms::snapshots::{SnapshotAct, written};
 use hostd_state::volumes::VolumeRecord;
 use hostd_state::{Command, Fault, Feature, Report, State, VmRecord};
 use tracing::{info, warn};
 
-use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
+use super::{Agreed, Hands, Reconciler, RoundError, overlapping};
 use crate::storage::{Overlay, Volumes, passes};
 use crate::vms::plan::disk_id;
 use crate::vms::{Launcher, NewOverlay, Phase, fault};
@@ -415,10 +414,11 @@ where
     const NAME: &'static str = "snapshots";
 
     async fn round(&self) -> Result<Duration, RoundError> {
-        let want = self.agreed.read(|state| wanted(state, self.host));
-        // Side by side: merging a large one does not hold up another VM of the same round.
-        let done = join_all(want.into_iter().map(|work| self.perform(work))).await;
-        let again = done.into_iter().collect::<Result<Vec<Duration>, _>>()?;
-        Ok(again.into_iter().min().unwrap_or(IDLE))
+        overlapping(|workers| {
+            for work in self.agreed.read(|state| wanted(state, self.host)) {
+                workers.add_inline(work.vm, Box::pin(self.perform(work)));
+            }
+        })
+        .await
     }
 }

@@ -252,3 +252,28 @@ async fn launches_on_hung_storage_hold_up_none_in_another_pool() {
     assert_eq!(world.launched(), [world.vm]);
     reconcilers.shutdown().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_snapshot_holds_up_no_later_one_of_another_vm() {
+    let (world, vms) = with_slow_disks(1).await;
+    let reconcilers = world.spawn();
+    reach(&world, &vms, VmPhase::Running, OPEN * 2).await;
+    let [slow, fast] = [TaskId::mint(), TaskId::mint()];
+    for (vm, task, delay) in [(world.vm, slow, OPEN * 10), (vms[0], fast, Duration::ZERO)] {
+        world.hands.volumes.delay_opens(delay);
+        world.agreed.apply(Command::VmSnapshot {
+            vm,
+            task,
+            act: hostd_state::vms::snapshots::SnapshotAct::Take,
+            name: name("a"),
+            memory: false,
+            skip_freeze: false,
+        });
+        sleep(OPEN).await;
+    }
+    assert_eq!(world.task(fast), TaskPhase::Succeeded);
+    assert_eq!(world.task(slow), TaskPhase::Running);
+    sleep(OPEN * 10).await;
+    assert_eq!(world.task(slow), TaskPhase::Succeeded);
+    reconcilers.shutdown().await;
+}
