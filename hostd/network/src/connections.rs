@@ -45,6 +45,13 @@ pub struct Usage {
     pub max: u64,
 }
 
+impl Usage {
+    /// Whether a port could have used up its share.
+    pub fn is_crowded(self) -> bool {
+        self.max > 0 && self.count >= self.max / PORT_SHARE
+    }
+}
+
 /// Reads the state of the table.
 pub fn usage() -> Usage {
     Usage {
@@ -95,8 +102,8 @@ pub(crate) fn marks(plan: &FirewallPlan) -> Vec<(&Port, u32)> {
 /// # Errors
 /// The table could not be read.
 pub fn saturated(plan: &FirewallPlan) -> io::Result<BTreeSet<Mac>> {
-    let Usage { count, max } = usage();
-    if max == 0 || count < max / PORT_SHARE {
+    let table @ Usage { max, .. } = usage();
+    if !table.is_crowded() {
         return Ok(BTreeSet::new());
     }
     let mut counts = BTreeMap::<u32, u64>::new();

@@ -207,6 +207,12 @@ impl Leases {
             .copied()
     }
 
+    /// How many NICs have taken an address. The number never falls.
+    pub fn count(&self) -> usize {
+        let leases = self.leases.read();
+        leases.unwrap_or_else(PoisonError::into_inner).len()
+    }
+
     pub(crate) fn record(&self, mac: Mac, address: Ipv4Addr) {
         self.leases
             .write()

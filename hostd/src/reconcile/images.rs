@@ -14,6 +14,7 @@ use hostd_state::{Command, Fault, Report, State};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
+use super::settled::Settled;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::Promise;
 use crate::storage::convert::{Found, Job, examination};
@@ -30,6 +31,7 @@ pub struct ImageReconciler<A, L, V, I, N> {
     pub(super) agreed: A,
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
+    pub(super) settled: Settled<Vec<WantedImage>>,
 }
 
 /// Another host's image, to be copied.
@@ -140,9 +142,15 @@ where
 
     async fn round(&self) -> Result<Duration, RoundError> {
         let want = self.agreed.read(|state| wanted(state, self.host));
-        let have = self.hands.images.list().await?;
+        if let Some(pause) = self.settled.remaining(&want) {
+            return Ok(pause);
+        }
+        let steps = plan(&want, &self.hands.images.list().await?);
+        if steps.is_empty() && want.iter().all(|it| it.phase != ImagePhase::Uploading) {
+            self.settled.record(want);
+        }
         let mut copies = Vec::new();
-        for step in plan(&want, &have) {
+        for step in steps {
             let report = match step {
                 Step::ReportReady(image, None) => Found::ready(None, image),
                 Step::ReportReady(image, Some(job)) => {

@@ -139,14 +139,16 @@ pub trait Reconciler: Send + Sync + 'static {
     fn round(&self) -> impl Future<Output = Result<Duration, RoundError>> + Send;
 }
 
-/// Builds a reconciler from `(&agreed, host, &hands)` and its own fields.
+/// Builds a reconciler from `(&agreed, host, &hands)` and its own fields. Those in brackets start
+/// with their defaults.
 macro_rules! reconciler {
-    ($on:ident, $module:ident :: $name:ident $(, $field:ident = $value:expr)*) => {{
+    ($on:ident, $module:ident :: $name:ident $([$($memory:ident),*])? $(, $field:ident = $value:expr)*) => {{
         let (agreed, host, hands) = $on;
         $module::$name {
             agreed: agreed.clone(),
             host,
             hands: Arc::clone(hands),
+            $($($memory: Default::default(),)*)?
             $($field: $value,)*
         }
     }};
@@ -170,36 +172,27 @@ where
 {
     let on = (agreed, host, hands);
     let pools = agreed.read(|state| state.pools().map(|pool| pool.id).collect::<Vec<_>>());
-    let mounts = reconciler!(on, pools::PoolReconciler, alone = Default::default());
+    let mounts = reconciler!(on, pools::PoolReconciler[alone, settled]);
     let mut rounds = vec![
         reconciler!(on, leases::LeaseReconciler).round().await,
-        reconciler!(on, images::ImageReconciler).round().await,
+        reconciler!(on, images::ImageReconciler[settled])
+            .round()
+            .await,
         mounts.round().await,
         reconciler!(on, survey::SurveyReconciler).round().await,
     ];
     for pool in pools.into_iter().map(Some).chain([None]) {
-        let volumes = reconciler!(
-            on,
-            volumes::VolumeReconciler,
-            pool = pool,
-            settled = Default::default()
-        );
+        let volumes = reconciler!(on, volumes::VolumeReconciler[settled], pool = pool);
         rounds.push(volumes.round().await);
     }
     rounds.extend([
-        reconciler!(
-            on,
-            networks::NetworkReconciler,
-            settled = Default::default()
-        )
-        .round()
-        .await,
+        reconciler!(on, networks::NetworkReconciler[settled])
+            .round()
+            .await,
         reconciler!(on, moves::MoveReconciler).round().await,
         reconciler!(on, snapshots::SnapshotReconciler).round().await,
         reconciler!(on, templates::TemplateReconciler).round().await,
-        reconciler!(on, vms::VmReconciler, stops = Default::default())
-            .once()
-            .await,
+        reconciler!(on, vms::VmReconciler[stops]).once().await,
         reconciler!(on, obsolete::ObsoleteReconciler).round().await,
     ]);
     rounds.into_iter().try_for_each(|round| round.map(drop))
@@ -269,25 +262,20 @@ impl Reconcilers {
         let mut all = Self { stop, tasks };
         let on = (agreed, host, &hands);
         let changes = || vec![agreed.watch()];
-        all.drive(reconciler!(on, images::ImageReconciler), changes());
-        let volumes = reconciler!(
-            on,
-            volumes::VolumeReconciler,
-            pool = None,
-            settled = Default::default()
-        );
+        all.drive(reconciler!(on, images::ImageReconciler[settled]), changes());
+        let volumes = reconciler!(on, volumes::VolumeReconciler[settled], pool = None);
         all.drive(volumes, changes());
         let extension = extension::watch(agreed.clone(), host, hands.clone(), stopped.clone());
         all.start("layer extension", extension);
-        let labels = reconciler!(on, labels::LabelReconciler, recorded = Default::default());
+        let labels = reconciler!(on, labels::LabelReconciler[recorded]);
         all.drive(labels, changes());
-        let keys = reconciler!(on, key_labels::KeyLabels, checked = Default::default());
+        let keys = reconciler!(on, key_labels::KeyLabels[checked]);
         all.drive(keys, changes());
         let locks = lost_locks::watch(agreed.clone(), host, hands.clone(), stopped.clone());
         all.start("lost locks", locks);
-        let pools = reconciler!(on, pools::PoolReconciler, alone = Default::default());
+        let pools = reconciler!(on, pools::PoolReconciler[alone, settled]);
         all.drive(pools, changes());
-        let space = reconciler!(on, space::SpaceReconciler, measured = Default::default());
+        let space = reconciler!(on, space::SpaceReconciler[measured]);
         all.drive(space, changes());
         all.drive(reconciler!(on, survey::SurveyReconciler), changes());
         let wakes = vec![agreed.watch(), hands.volumes.datastores_changed()];
@@ -295,20 +283,16 @@ impl Reconcilers {
         let volumes = pools::drive_volumes(agreed.clone(), host, hands.clone(), stopped);
         all.start("pool volumes", volumes);
         all.drive(
-            reconciler!(
-                on,
-                networks::NetworkReconciler,
-                settled = Default::default()
-            ),
+            reconciler!(on, networks::NetworkReconciler[settled]),
             changes(),
         );
         all.drive(reconciler!(on, moves::MoveReconciler), changes());
         all.drive(reconciler!(on, snapshots::SnapshotReconciler), changes());
         all.drive(reconciler!(on, obsolete::ObsoleteReconciler), changes());
         all.drive(reconciler!(on, templates::TemplateReconciler), changes());
-        let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler, checked = Default::default());
+        let vm_keys = reconciler!(on, vm_keys::VmKeyReconciler[checked]);
         all.drive(vm_keys, changes());
-        let vms = reconciler!(on, vms::VmReconciler, stops = Default::default());
+        let vms = reconciler!(on, vms::VmReconciler[stops]);
         let vms = vms.run(all.stop.subscribe());
         all.start("vms", vms);
         let leases = reconciler!(on, leases::LeaseReconciler);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::ids::{HostId, PoolId, TaskId, VmId};
-use api::pools::{PoolPhase, PoolStatus};
+use api::pools::{Medium, PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::settled::Settled;
 use super::volumes::VolumeReconciler;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError, drive, ended, told};
 use crate::storage::driver::CONNECTING;
@@ -42,6 +43,8 @@ pub struct PoolReconciler<A, L, V, I, N> {
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
     pub(super) alone: Alone,
+    /// The healthy file pools at their last probe, and whether each excludes old releases.
+    pub(super) settled: Settled<Vec<(WantedPool, bool)>>,
 }
 
 /// A pool, as far as it matters here.
@@ -274,15 +277,29 @@ where
         let mut have = self.hands.volumes.pools();
         want.retain(|it| Some(it.plan.pool) != waiting);
         have.retain(|pool| Some(*pool) != waiting);
-        let steps = plan(&want, &have);
-        let any = !steps.is_empty();
+        let mut steps = plan(&want, &have);
+        let mut again = if steps.is_empty() { IDLE } else { LOOK };
+        // Block pools time their own probes.
+        let is_quiet = |it: &WantedPool| {
+            it.phase == PoolPhase::Ready && it.plan.kind.properties().medium == Medium::Files
+        };
+        let quiet = Vec::from_iter(want.into_iter().filter(is_quiet).map(|it| {
+            let excludes = (self.agreed).read(|state| state.excludes_old_releases(it.plan.pool));
+            (it, excludes)
+        }));
+        if let Some(pause) = self.settled.remaining(&quiet) {
+            steps.retain(|it| !matches!(it, Step::Ensure(pool) if is_quiet(pool)));
+            again = again.min(pause);
+        } else {
+            self.settled.record_for(quiet, again);
+        }
         // Side by side: one server that is away does not hold up another one.
         let steps = steps.into_iter().map(|step| self.perform(step));
         join_all(steps)
             .await
             .into_iter()
             .collect::<Result<(), _>>()?;
-        Ok(if any { LOOK } else { IDLE })
+        Ok(again)
     }
 }
 

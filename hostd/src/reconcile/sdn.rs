@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
+use super::settled::Settled;
 use super::{Agreed, SETTLE, networks};
 use crate::cluster::Cluster;
 use crate::network::bridge::BridgeError;
@@ -55,6 +56,8 @@ struct Shared<N> {
     /// Lists the NICs that have taken a lease, for the next daemon process.
     lease_file: PathBuf,
     firewall: Arc<Mutex<Firewall>>,
+    /// The revision, number of leases and saturated ports for which the rules are in force.
+    filtered: Arc<Settled<(u64, usize, BTreeSet<Mac>)>>,
     /// The ports that had too many connections at the last count.
     saturated: watch::Sender<BTreeSet<Mac>>,
     ovn: Arc<Mutex<Ovn>>,
@@ -83,6 +86,7 @@ impl<N: Links> Sdn<N> {
             leases,
             lease_file: dir.join("leased.json"),
             firewall: Arc::new(Mutex::new(Firewall::new(dir))),
+            filtered: Arc::default(),
             saturated: watch::Sender::default(),
             bridge: Mutex::new(ovn.bridge()),
             ovn: Arc::new(Mutex::new(ovn)),
@@ -136,8 +140,10 @@ impl<N: Links> Shared<N> {
     async fn run(self: Arc<Self>, service: Service) {
         let mut changes = self.cluster.watch_resources();
         let mut previous = Ok(());
+        let topology = || matches!(service, Service::Ovn).then(|| self.cluster.read(Topology::of));
         loop {
             changes.mark_unchanged();
+            let seen = topology();
             let result = match service {
                 Service::Firewall => self.update_firewall().await,
                 Service::Connections => self.limit_connections().await,
@@ -157,29 +163,48 @@ impl<N: Links> Shared<N> {
             }
             background::end_pass(POLL);
             previous = result;
-            if let Ok(Err(_)) = timeout(POLL, changes.changed()).await {
-                return;
-            }
-            sleep(SETTLE).await;
+            let affected = async {
+                while !matches!(service, Service::Connections) && changes.changed().await.is_ok() {
+                    sleep(SETTLE).await;
+                    if matches!(service, Service::Firewall) || topology() != seen {
+                        return;
+                    }
+                }
+                std::future::pending().await
+            };
+            let _ = timeout(POLL, affected).await;
         }
     }
 
     async fn update_firewall(&self) -> Result<(), Fault> {
         // The state is read under the lock, so older rules never replace newer rules.
         let mut firewall = self.firewall.clone().lock_owned().await;
-        let plan = self.firewall_plan();
-        let result = blocking(move || firewall.apply(&plan)).await;
+        let saturated = self.saturated.borrow().clone();
+        let input = (
+            self.cluster.read(State::revision),
+            self.leases.count(),
+            saturated,
+        );
+        if self.filtered.remaining(&input).is_some() {
+            *self.firewall_status.lock().await = Ok(());
+            return Ok(());
+        }
+        let (mut plan, filtered) = (self.firewall_plan(), self.filtered.clone());
+        plan.saturated.clone_from(&input.2);
+        let apply = move || firewall.apply(&plan).map(|()| filtered.record(input));
+        let result = blocking(apply).await;
         self.firewall_status.lock().await.clone_from(&result);
         result
     }
 
     async fn limit_connections(&self) -> Result<(), Fault> {
         let began = Instant::now();
-        let plan = self
-            .cluster
-            .read(|state| FirewallPlan::of(state, self.host));
         let sized = blocking(|| Ok(connections::size_table(connections::host_memory())?)).await;
-        let counted = blocking(move || Ok(connections::saturated(&plan)?)).await;
+        let mut counted = Ok(BTreeSet::new());
+        if connections::usage().is_crowded() {
+            let plan = self.cluster.read(|it| FirewallPlan::of(it, self.host));
+            counted = blocking(move || Ok(connections::saturated(&plan)?)).await;
+        }
         let took = began.elapsed();
         // An outdated count must not block a port forever.
         let saturated = counted.clone().unwrap_or_default();
@@ -203,7 +228,6 @@ impl<N: Links> Shared<N> {
                 dhcp_addresses(state, self.host),
             )
         });
-        plan.saturated.clone_from(&self.saturated.borrow());
         let saved = fs::read(&self.lease_file).unwrap_or_default();
         let saved: BTreeSet<Mac> = serde_json::from_slice(&saved).unwrap_or_default();
         let leased: BTreeSet<Mac> = offers

@@ -10,18 +10,28 @@ use super::IDLE;
 
 /// The input of the last round, if that round left nothing to do. It expires, so that the timed
 /// repair also runs in a busy cluster.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Settled<T>(Mutex<Option<(T, Instant)>>);
+
+impl<T> Default for Settled<T> {
+    fn default() -> Self {
+        Self(Mutex::new(None))
+    }
+}
 
 impl<T: PartialEq> Settled<T> {
     /// How long a round with this input can wait. `None` means that it must run now.
     pub(super) fn remaining(&self, input: &T) -> Option<Duration> {
-        let mut last = lock(&self.0);
-        last.take_if(|(old, at)| *old != *input || at.elapsed() >= IDLE);
-        Some(IDLE.saturating_sub(last.as_ref()?.1.elapsed()))
+        let (mut last, now) = (lock(&self.0), Instant::now());
+        last.take_if(|(old, until)| *old != *input || *until <= now);
+        Some(last.as_ref()?.1 - now)
     }
 
     pub(super) fn record(&self, input: T) {
-        *lock(&self.0) = Some((input, Instant::now()));
+        self.record_for(input, IDLE);
+    }
+
+    pub(super) fn record_for(&self, input: T, period: Duration) {
+        *lock(&self.0) = Some((input, Instant::now() + period));
     }
 }

@@ -146,6 +146,28 @@ async fn unrelated_changes_neither_cause_nor_delay_a_repair() {
     reconcilers.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn unrelated_changes_neither_probe_a_pool_nor_list_the_images() {
+    let (world, pool, _) = World::in_pool().await;
+    let reconcilers = world.spawn();
+    sleep(Duration::from_millis(500)).await;
+    world.hands.images.remove(world.kernel).await.unwrap();
+    let away = hostd_sys::fault("pool_away", "no answer", "wait");
+    world.hands.volumes.away(Some(away));
+    let noticed = |state: &State| {
+        [
+            state.pool(pool).unwrap().phase_on(world.host) == api::pools::PoolPhase::Failed,
+            state.image(world.kernel).unwrap().phase == api::images::ImagePhase::Failed,
+        ]
+    };
+    for expected in [[false, false], [true, false], [true, true]] {
+        world.agreed.apply(Command::LevelRaise { level: 1 });
+        sleep(Duration::from_secs(4)).await;
+        assert_eq!(world.agreed.read(noticed), expected);
+    }
+    reconcilers.shutdown().await;
+}
+
 const OPEN: Duration = Duration::from_secs(2);
 
 /// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each has a disk
