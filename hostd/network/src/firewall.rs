@@ -1,6 +1,6 @@
 //! Security groups and anti-spoofing on bridges, and the host's protection from its guests.
 //!
-//! One nftables transaction replaces all rules, so a packet meets either the old or the new rules.
+//! One nftables transaction replaces what has changed, so a packet meets the old or the new rules.
 //! Rules match taps by name: they are loaded before the tap exists, and they outlive the daemon.
 
 mod groups;
@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use api::ids::{HostId, NetworkId};
 use hostd_state::State;
 use hostd_sys::engines;
+use tracing::warn;
 
 use self::script::Table;
 use crate::Mac;
@@ -89,7 +90,8 @@ impl FirewallPlan {
 #[derive(Debug)]
 pub struct Firewall {
     dir: PathBuf,
-    loaded: Option<String>,
+    /// The bridge and inet tables in force, if they are known.
+    loaded: Option<[Table; 2]>,
 }
 
 impl Firewall {
@@ -110,16 +112,26 @@ impl Firewall {
         uplinks::render(plan, &mut bridge, &mut inet);
         tracking::render(plan, &mut bridge, &mut inet);
         let path = self.dir.join("security.nft");
-        let never_needed = bridge.is_empty() && inet.is_empty() && !path.exists();
-        let script = bridge.replacement("bridge") + &inet.replacement("inet");
-        if never_needed || self.loaded.as_ref() == Some(&script) {
+        let tables = [bridge, inet];
+        let never_needed = tables == <[Table; 2]>::default() && !path.exists();
+        if never_needed || self.loaded.as_ref() == Some(&tables) {
             return Ok(());
         }
-        self.loaded = None;
         fs::create_dir_all(&self.dir)?;
-        fs::write(&path, &script)?;
-        run(engines::command("nft")?.arg("-f").arg(path))?;
-        self.loaded = Some(script);
+        let load = |script: String| {
+            fs::write(&path, script)?;
+            run(engines::command("nft")?.arg("-f").arg(&path))
+        };
+        let [bridge, inet] = &tables;
+        let is_updated = self.loaded.take().is_some_and(|old| {
+            load(bridge.changes("bridge", &old[0]) + &inet.changes("inet", &old[1]))
+                .inspect_err(|error| warn!(%error, "could not update the firewall; replacing it"))
+                .is_ok()
+        });
+        if !is_updated {
+            load(bridge.replacement("bridge") + &inet.replacement("inet"))?;
+        }
+        self.loaded = Some(tables);
         Ok(())
     }
 }

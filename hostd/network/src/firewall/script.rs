@@ -1,20 +1,22 @@
-//! Builds the text of an nftables table.
+//! Builds an nftables table, and the commands that turn one table into another.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 const NAME: &str = "lqx_security";
 
-#[derive(Default)]
-pub(super) struct Table(String);
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Table {
+    /// The rules of each chain.
+    chains: BTreeMap<String, String>,
+    /// The name and type of each set.
+    sets: BTreeSet<(String, &'static str)>,
+    elements: BTreeSet<(String, IpAddr)>,
+}
 
 impl Table {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub(super) fn chain(&mut self, name: &str, rules: &[impl AsRef<str>]) {
-        self.0 += &format!("chain {name} {{\n");
+        let text = self.chains.entry(name.to_owned()).or_default();
         for rule in rules {
             // For these headers nft would test the outer EtherType, which a VLAN tag evades.
             let protocol = match rule.as_ref().split(' ').next() {
@@ -22,30 +24,58 @@ impl Table {
                 Some("icmpv6") => "meta protocol ip6 ",
                 _ => "",
             };
-            self.0.extend(["  ", protocol, rule.as_ref(), "\n"]);
+            text.extend(["  ", protocol, rule.as_ref(), "\n"]);
         }
-        self.0 += "}\n";
     }
 
     /// Adds the sets `NAME_ip` and `NAME_ip6`.
     pub(super) fn address_sets(&mut self, name: &str, addresses: &BTreeSet<IpAddr>) {
         for (suffix, kind) in [("ip", "ipv4_addr"), ("ip6", "ipv6_addr")] {
-            let mut elements = addresses
-                .iter()
-                .filter(|address| family(**address) == suffix)
-                .peekable();
-            self.0 += &format!("set {name}_{suffix} {{ type {kind};");
-            if elements.peek().is_some() {
-                self.0 += &format!(" elements = {};", set(elements));
-            }
-            self.0 += " }\n";
+            self.sets.insert((format!("{name}_{suffix}"), kind));
         }
+        let element = |it: &IpAddr| (format!("{name}_{}", family(*it)), *it);
+        self.elements.extend(addresses.iter().map(element));
     }
 
     /// The commands that replace the table, whether or not it exists.
     pub(super) fn replacement(&self, family: &str) -> String {
-        let table = format!("table {family} {NAME}");
-        format!("add {table}\ndelete {table}\n{table} {{\n{}}}\n", self.0)
+        let (table, all) = (
+            format!("table {family} {NAME}"),
+            self.changes(family, &Self::default()),
+        );
+        format!("add {table}\ndelete {table}\n{all}")
+    }
+
+    /// The commands that turn `old` into this table. Objects go after the rules that name them.
+    pub(super) fn changes(&self, family: &str, old: &Self) -> String {
+        let (table, mut script) = (format!("{family} {NAME}"), String::new());
+        for (name, _) in old.chains_unlike(self) {
+            script += &format!("flush chain {table} {name}\n");
+        }
+        script += &format!("table {table} {{\n");
+        for (name, kind) in self.sets.difference(&old.sets) {
+            script += &format!("set {name} {{ type {kind}; }}\n");
+        }
+        for (name, rules) in self.chains_unlike(old) {
+            script += &format!("chain {name} {{\n{rules}}}\n");
+        }
+        script += "}\n";
+        for (verb, with, without) in [("add", self, old), ("delete", old, self)] {
+            for (name, address) in with.elements.difference(&without.elements) {
+                script += &format!("{verb} element {table} {name} {{ {address} }}\n");
+            }
+        }
+        for name in (old.chains.keys()).filter(|it| !self.chains.contains_key(*it)) {
+            script += &format!("delete chain {table} {name}\n");
+        }
+        for (name, _) in old.sets.difference(&self.sets) {
+            script += &format!("delete set {table} {name}\n");
+        }
+        script
+    }
+
+    fn chains_unlike(&self, other: &Self) -> impl Iterator<Item = (&String, &String)> {
+        (self.chains.iter()).filter(|(name, rules)| other.chains.get(*name) != Some(*rules))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use api::security_groups::RuleDirection::{self, Egress, Ingress};
 use api::security_groups::RuleProtocol::{self, Any, Icmp, Tcp, Udp};
+use hostd_network::firewall::Firewall;
 use hostd_network::policy::{Remote, Rule};
 
 use super::lab::{Backend, Lab};
@@ -240,4 +241,50 @@ fn vlan_tags_do_not_hide_forged_addresses() {
     passes(|| poisons("once") && poisons("twice"));
     lab.apply();
     assert!(!poisons("once") && !poisons("twice"));
+}
+
+#[test]
+fn a_change_loads_only_its_chains_and_equals_a_replacement() {
+    let Some(mut lab) = Lab::new(Backend::Bridge, 1) else {
+        return;
+    };
+    let untouched = format!("chain from_{}", lab.add_port(0, 0).name());
+    lab.apply();
+    let rules = |lab: &Lab| {
+        let text = lab.hosts[0].net.run("nft list ruleset");
+        let lines = text.lines().filter(|it| it.starts_with('\t'));
+        let text = String::from_iter(lines.map(|it| format!("{it}\n")));
+        let mut objects = Vec::from_iter(text.split("\n\t}\n").map(str::to_owned));
+        objects.sort();
+        objects
+    };
+    let changes: [fn(&mut Lab); 4] = [
+        |lab| drop([lab.add_port(0, 0), lab.add_port(0, 1)]),
+        |lab| {
+            let peers = Remote::Group(lab.group(2, &[]));
+            lab.group(1, &[rule(Ingress, Tcp, (22, 22), peers)]);
+        },
+        |lab| lab.topology.policy.ports.truncate(1),
+        |lab| lab.topology.policy.ports.clear(),
+    ];
+    for change in changes {
+        change(&mut lab);
+        lab.apply();
+        let (updated, dir) = (rules(&lab), lab.hosts[0].dir.path().to_owned());
+        let script = std::fs::read_to_string(dir.join("security.nft")).unwrap();
+        assert!(
+            !script.contains(&untouched) && !script.contains("delete table"),
+            "{script}"
+        );
+        lab.hosts[0].firewall = Firewall::new(dir);
+        lab.apply();
+        assert_eq!(updated, rules(&lab));
+    }
+
+    lab.add_port(0, 0);
+    lab.apply();
+    lab.hosts[0].net.run("nft flush ruleset");
+    lab.add_port(0, 0);
+    lab.apply();
+    assert!(rules(&lab).iter().any(|it| it.contains(&untouched)));
 }
