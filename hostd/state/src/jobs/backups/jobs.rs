@@ -28,15 +28,29 @@ impl State {
     /// The job that `host` should start now. Restores go first.
     pub fn next_backup_job(&self, host: HostId) -> Option<&Job> {
         let own = self.backup_jobs().filter(|job| job.host == host);
+        let started: Vec<_> = own.clone().filter(|job| job.started).collect();
+        // A busy host must not compare each of its jobs with all others.
+        let own = own.filter(|job| self.has_slot(job, &started));
         let is_restore = |job: &&Job| matches!(job.work, Work::Restore(_) | Work::RestoreDisk(_));
         let restores = own.clone().filter(is_restore);
         restores.chain(own).find(|job| self.may_start(job))
     }
 
+    /// Whether a host that has `started` these jobs may start another of this kind.
+    fn has_slot(&self, job: &Job, started: &[&Job]) -> bool {
+        // A schedule's verification takes as long as a backup.
+        let is_backup = |it: &Job| match it.work {
+            Work::Verify { then_expire, .. } => then_expire && self.has(Feature::BackupBacklog),
+            _ => it.backs_up().is_some(),
+        };
+        let backups = started.iter().filter(|it| is_backup(it)).count();
+        started.len() < STARTED_MAX && (backups < BACKUPS_STARTED_MAX || !is_backup(job))
+    }
+
     pub(super) fn may_start(&self, job: &Job) -> bool {
         let started = self.backup_jobs().filter(|other| other.started);
         let on_host = started.clone().filter(|other| other.host == job.host);
-        if job.started || on_host.clone().count() >= STARTED_MAX {
+        if job.started || !self.has_slot(job, &on_host.collect::<Vec<_>>()) {
             return false;
         }
         // A prune needs the repository for itself, and yields to all other queued jobs.
@@ -46,14 +60,6 @@ impl State {
             return false;
         }
         if self.conflicts_with_move(job) {
-            return false;
-        }
-        // A schedule's verification takes as long as a backup.
-        let is_backup = |it: &&Job| match it.work {
-            Work::Verify { then_expire, .. } => then_expire && self.has(Feature::BackupBacklog),
-            _ => it.backs_up().is_some(),
-        };
-        if is_backup(&job) && on_host.filter(is_backup).count() >= BACKUPS_STARTED_MAX {
             return false;
         }
         match &job.work {
