@@ -5,6 +5,31 @@ use std::time::{Duration, Instant};
 use super::*;
 
 #[test]
+fn a_restore_overtakes_a_prune_that_is_rewriting_packs() {
+    let lab = Lab::start(1);
+    let mut disk = noise(1, 48 * MIB);
+    fs::write(lab.file("root.raw"), &disk).unwrap();
+    lab.ok("vm create web --image root.raw");
+    add_target(&lab, PASSPHRASE, 0);
+    let old = lab.json("backup create web");
+    (disk.iter_mut().step_by(3 * MIB)).for_each(|it| *it ^= 1);
+    fs::write(volume_file(&lab, "web"), &disk).unwrap();
+    let new = text(&lab.json("backup create web")["id"]).to_owned();
+    lab.ok("backup target set vault --upload-limit 1M");
+    lab.ok(&format!("backup delete {}", text(&old["id"])));
+    let locks = lab.file(REPOSITORY).join("locks");
+    assert!(eventually(|| !files_below(&locks).is_empty()));
+
+    lab.ok(&format!("backup restore {new} --name copy"));
+    assert!(lab.json("backup target show vault")["pruned_at"].is_null());
+    assert!(fs::read(volume_file(&lab, "copy")).unwrap() == disk);
+    assert!(
+        eventually(|| !files_below(&locks).is_empty()),
+        "the prune starts again"
+    );
+}
+
+#[test]
 fn backups_and_restores_keep_to_the_limits_of_their_target() {
     let lab = Lab::start(1);
     let disk = create_web(&lab);

@@ -4,7 +4,8 @@
 //!   submit ─► queued ──its host reports the start──► started ──result, failure──► removed
 //!               └───────────────cancelled, or the host is lost──────────────────────┘
 //! ```
-//! A job runs at most once, except that a backup returns to the queue when its VM changes hosts.
+//! A job runs at most once, except that a backup returns to the queue when its VM changes hosts,
+//! and a prune when a restore needs its target.
 //! A daemon that finds a started job which it is not running reports the job as failed, and a
 //! daemon stops working on a job that the state no longer lists as started.
 
@@ -113,6 +114,28 @@ impl State {
 
 pub(super) fn has_prune(state: &State, target: BackupTargetId) -> bool {
     (state.backup_jobs()).any(|job| job.target == target && job.work == Work::Prune)
+}
+
+/// Returns the prunes to the queue that a user's restore would wait for. A prune can stop at any
+/// point. Standbys and boot tests are restored so often that no prune would ever finish.
+pub(super) fn interrupt_prunes(state: &mut State) {
+    let is_boot_test = |job: &Job| {
+        let mut runs = (state.backups.boot_tests.values()).filter_map(|it| it.run.as_ref());
+        runs.any(|it| it.task == job.task)
+    };
+    let urgent = state.backup_jobs().filter(|job| match &job.work {
+        Work::Restore(plan) => !plan.is_standby && !is_boot_test(job),
+        other => matches!(other, Work::RestoreDisk(_)),
+    });
+    let targets: Vec<_> = urgent.map(|job| job.target).collect();
+    if targets.is_empty() || !state.has(Feature::BackupBacklog) {
+        return;
+    }
+    for job in state.backups.jobs.values_mut() {
+        if job.work == Work::Prune && targets.contains(&job.target) {
+            job.started = false;
+        }
+    }
 }
 
 /// Queues a job and begins its task. The last step of a command that may refuse.

@@ -419,6 +419,7 @@ pub(crate) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refus
 
 /// Runs after every command: moves jobs with their VMs, and fails jobs that cannot finish.
 pub(crate) fn proceed(step: &mut Step<'_>) {
+    jobs::interrupt_prunes(step.state);
     let state = &*step.state;
     let (mut moved, mut failed) = (Vec::new(), Vec::new());
     for job in state.backup_jobs() {

@@ -105,3 +105,18 @@ fn a_restore_in_place_overtakes_the_queued_backup_of_a_schedule() {
     finish_all(&mut world);
     assert_eq!(phase(&world, queued), Some(VmBackupPhase::Ready));
 }
+
+#[test]
+fn a_restore_interrupts_a_prune_which_starts_again_afterwards() {
+    let (mut world, backup) = backed_up();
+    let (target, task, host) = (TARGET, world.task(), HOST);
+    world.ok(change(BackupChange::TargetPrune { target, task, host }));
+    start(&mut world);
+    begin_restore(&mut world, backup, as_copy());
+    let late = report(task, JobReport::Failed(fault("wrong_phase")));
+    assert_refused(&mut world, late, "does not match");
+    let job = commit(&mut world);
+    assert!(world.state.next_backup_job(HOST).is_none());
+    succeed(&mut world, &job);
+    assert_eq!(start(&mut world).task, task);
+}
