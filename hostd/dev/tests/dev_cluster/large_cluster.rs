@@ -13,6 +13,7 @@ use futures_util::future::try_join_all;
 use hostd::vms::{Launcher as _, Phase};
 use hostd_dev::DevCluster;
 use hostd_state::State;
+use rustix::time::{ClockId, clock_gettime};
 use serde_json::{from_value, json};
 
 use super::support::retry;
@@ -29,7 +30,10 @@ async fn figures_of_a_host_loss_during_a_nightly_backup() -> Result<()> {
         |name: &str, default: usize| std::env::var(name).map_or(Ok(default), |it| it.parse());
     let (hosts, count) = (size("LQX_HOSTS", 32)?, size("LQX_VMS", 3000)?);
     let (dir, began) = (tempfile::tempdir()?, Instant::now());
-    let note = |text: String| println!("{:.0?}: {text}", began.elapsed());
+    let note = |text: String| {
+        let cpu = clock_gettime(ClockId::ProcessCPUTime).tv_sec;
+        println!("{:.0?}, {cpu} s of CPU: {text}", began.elapsed());
+    };
     std::fs::write(dir.path().join("slow-raft"), "")?;
     let mut cluster = DevCluster::start(dir.path(), hosts).await?;
     let api = cluster.client(0)?;
@@ -60,16 +64,17 @@ async fn figures_of_a_host_loss_during_a_nightly_backup() -> Result<()> {
     .await?;
     note("all VMs run again".to_owned());
 
-    reach(&cluster, count, |state| {
-        let all = state.backups();
-        all.filter(|it| it.stored.is_some() || it.condition.is_some())
-            .count()
-    })
-    .await?;
+    let stored = |it: &State| it.backups().filter(|it| it.stored.is_some()).count();
+    for goal in (1..=10).map(|tenths| count * tenths / 10) {
+        reach(&cluster, goal, |it| {
+            it.backup_jobs().next().map_or(goal, |_| stored(it))
+        })
+        .await?;
+        note(format!("{} backups", cluster.hosts[0].read_state(stored)?));
+    }
     let causes = |it: &State| Vec::from_iter(it.backups().filter_map(|it| it.condition.clone()));
     let failed = cluster.hosts[0].read_state(causes)?;
-    note(format!("all backups ended; {} failed", failed.len()));
-    ensure!(failed.len() <= its_vms, "{failed:?}");
+    ensure!(cluster.hosts[0].read_state(stored)? == count, "{failed:?}");
     let mut processes = 0;
     for host in &cluster.hosts[..hosts - 1] {
         let all = host.launcher()?.list();

@@ -1,14 +1,19 @@
 //! Feeds the VMs of a schedule's run into the job queue, as the queue has room.
+//!
+//! A backup that is lost with its host fails, which raises an alert and frees its place in the
+//! queue. Its VM rejoins the run after a failover, or when the host returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::backups::VmBackupCreate;
-use api::ids::{BackupId, TaskId};
+use api::ids::{BackupId, TaskId, VmId};
 use api::names::{Name, Ref};
+use uuid::Uuid;
 
 use super::{catalog, jobs, reports};
-use crate::records::backups::ScheduleRecord;
-use crate::records::{Feature, Gather, Order, Refused, State};
+use crate::records::backups::{Job, ScheduleRecord, Work};
+use crate::records::templates::derived_id;
+use crate::records::{Feature, Gather, HostRecord, Order, Refused, State};
 use crate::transitions::Step;
 use crate::transitions::joining::listed;
 
@@ -22,6 +27,8 @@ pub(super) fn add_run(
 ) {
     let vms = step.state.scheduled_vms(schedule);
     schedule.skipped.clear();
+    schedule.stranded.clear();
+    schedule.interrupted.clear();
     schedule.condition = vms.is_empty().then(|| {
         let next = "check the schedule's VMs and tags, or pause the schedule";
         reports::fault(MISSED, "the last run selected no VMs", next).condition(step.at)
@@ -51,6 +58,7 @@ pub(super) fn add_run(
 
 /// Runs after every command. The oldest run goes first.
 pub(crate) fn proceed(step: &mut Step<'_>) {
+    rejoin(step);
     while room(step.state) > 0 {
         let waiting = (step.state.backup_schedules()).filter(|it| !it.waiting.is_empty());
         let Some(mut schedule) = waiting.min_by_key(|it| it.waiting[0].1).cloned() else {
@@ -61,6 +69,45 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         step.state.backups.schedules.put(schedule);
         // The jobs of unreachable hosts fail at once, which makes room again.
         reports::proceed(step);
+    }
+}
+
+/// Remembers the VM of a scheduled backup whose host is unreachable.
+pub(super) fn strand(state: &mut State, job: &Job) {
+    let Work::Backup { backup, vm, .. } = job.work else {
+        return;
+    };
+    let schedule = (state.backup(backup)).and_then(|it| state.backup_schedule(it.schedule?));
+    // The backup itself may be what overloads the host.
+    let is_repeated = |it: &ScheduleRecord| job.started && it.interrupted.contains(&vm);
+    let schedule = schedule.filter(|it| state.has(Feature::BackupBacklog) && !is_repeated(it));
+    if let Some(mut schedule) = schedule.cloned() {
+        schedule.interrupted.extend(job.started.then_some(vm));
+        schedule.stranded.push(vm);
+        state.backups.schedules.put(schedule);
+    }
+}
+
+/// Returns the stranded VMs that have a reachable host to their runs.
+fn rejoin(step: &mut Step<'_>) {
+    let state = &*step.state;
+    let has_host = |vm: &VmId| {
+        let host = state.vm(*vm).and_then(|it| state.host(it.host));
+        host.is_some_and(HostRecord::is_up)
+    };
+    let due = (state.backup_schedules()).filter(|it| it.stranded.iter().any(has_host));
+    let mut due: Vec<_> = due.cloned().collect();
+    for schedule in &mut due {
+        for vm in schedule.stranded.extract_if(.., |it| has_host(it)) {
+            // A VM can rejoin several schedules at once.
+            let seed = vm.0.as_u128() ^ schedule.id.0.as_u128();
+            let task = step.derived_task(VmId(Uuid::from_u128(seed)));
+            let backup = BackupId(derived_id(task.0, 1));
+            schedule.waiting.push((vm, Some((backup, task))));
+        }
+    }
+    for schedule in due {
+        step.state.backups.schedules.put(schedule);
     }
 }
 

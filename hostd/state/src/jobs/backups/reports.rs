@@ -421,7 +421,7 @@ pub(crate) fn cancel(step: &mut Step<'_>, task: TaskId) -> Result<Outcome, Refus
 pub(crate) fn proceed(step: &mut Step<'_>) {
     jobs::interrupt_prunes(step.state);
     let state = &*step.state;
-    let (mut moved, mut failed) = (Vec::new(), Vec::new());
+    let (mut moved, mut failed, mut stranded) = (Vec::new(), Vec::new(), Vec::new());
     for job in state.backup_jobs() {
         let restore = job.restore();
         let vm = job.backs_up().or(restore.map(|it| it.vm));
@@ -441,6 +441,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             let cause = "the host of the task is unreachable";
             let lost = fault("unavailable", cause, "repeat the request");
             failed.push((job.clone(), lost));
+            stranded.push(job.clone());
         } else if host != job.host {
             moved.push((
                 job.task,
@@ -452,6 +453,9 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         }
     }
     step.state.backups.jobs.extend(moved);
+    for job in &stranded {
+        backlog::strand(step.state, job);
+    }
     for (job, fault) in failed {
         fail(step, &job, &fault);
     }

@@ -137,6 +137,8 @@ pub(super) fn create(
         next_run_at: None,
         spec,
         waiting: Vec::new(),
+        stranded: Vec::new(),
+        interrupted: Vec::new(),
         skipped: Vec::new(),
         condition: None,
         last_run_at: None,
@@ -175,10 +177,12 @@ pub(super) fn update(
     schedule.zone = checked_zone(&spec, zone)?;
     if spec.paused && !schedule.spec.paused {
         schedule.waiting.clear();
+        schedule.stranded.clear();
     }
     schedule.spec = spec;
     let selected = step.state.scheduled_vms(&schedule);
     (schedule.waiting).retain(|it| selected.iter().any(|vm| vm.id == it.0));
+    (schedule.stranded).retain(|it| selected.iter().any(|vm| vm.id == *it));
     if is_retimed {
         schedule.plan_next_run(step.at);
     }

@@ -32,6 +32,12 @@ pub struct ScheduleRecord {
     /// after its run was proposed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) waiting: Vec<(VmId, Option<(BackupId, TaskId)>)>,
+    /// The VMs whose backups of the last run were lost with a host, and that have no host yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) stranded: Vec<VmId>,
+    /// The VMs whose hosts were lost while they ran a backup of the last run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) interrupted: Vec<VmId>,
     /// The quoted names of the VMs that the last run has skipped, while others still wait.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) skipped: Vec<String>,

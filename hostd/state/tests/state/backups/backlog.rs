@@ -120,3 +120,56 @@ fn a_restore_interrupts_a_prune_which_starts_again_afterwards() {
     succeed(&mut world, &job);
     assert_eq!(start(&mut world).task, task);
 }
+
+#[test]
+fn the_scheduled_backups_of_a_lost_host_are_repeated_after_a_failover_or_its_return() {
+    let (mut world, _) = scheduled(1);
+    let spec = VmCreate {
+        tags: vec![name("prod")],
+        ..three::on_disks("db", &["root"])
+    };
+    three::runs(&mut world, DB, spec);
+    run(&mut world);
+    start(&mut world);
+    let failures = |it: &World| {
+        it.state
+            .backups()
+            .filter(|it| it.condition.is_some())
+            .count()
+    };
+    let (host, term) = (HOST, 0);
+    world.ok(Command::HostSilent { host });
+    assert_eq!(
+        (failures(&world), world.state.backup_jobs().count()),
+        (2, 0)
+    );
+    let stored = snapshot::encode(&world.state).unwrap();
+    assert!(snapshot::decode(&stored).unwrap() == world.state);
+
+    world.ok(Command::HostLost { host, term });
+    let (refuge, generation) = (world.vm(DB).host, world.vm(DB).generation);
+    world.ok(observed(DB, generation, hostd_state::VmReport::Running));
+    let job = world.state.next_backup_job(refuge).unwrap().clone();
+    world.ok(report(job.task, JobReport::Started(refuge)));
+    succeed(&mut world, &job);
+    assert_eq!((job.backs_up(), failures(&world)), (Some(DB), 1));
+
+    world.ok(Command::HostHeard { host });
+    finish_all(&mut world);
+    assert_eq!((failures(&world), world.state.backups().count()), (0, 3));
+}
+
+#[test]
+fn a_backup_that_loses_its_host_twice_waits_for_the_next_run() {
+    let (mut world, _) = scheduled(1);
+    for _ in 0..2 {
+        run(&mut world);
+        for queued in [1, 0] {
+            start(&mut world);
+            for command in away(HOST) {
+                world.ok(command);
+            }
+            assert_eq!(world.state.backup_jobs().count(), queued);
+        }
+    }
+}
