@@ -9,9 +9,6 @@ use super::revert::{CHUNK, chunks_of};
 use crate::allocation::union;
 use crate::driver::{DriverError, Result, program};
 
-/// `rbd diff` sends one request for each object. The limit also ends a scan that nobody awaits.
-const SCAN_LIMIT: Duration = Duration::from_secs(3600);
-
 impl Ceph {
     pub(super) fn scan(&self, image: &str) -> Result<Vec<Range<u64>>> {
         // Ceph knows nothing of writes that are still in this host's page cache.
@@ -19,9 +16,10 @@ impl Ceph {
             File::open(mapping.device())?.sync_all()?;
         }
         let connection = self.connection()?;
+        // The scan waits for Ceph as a read would. A timeout in a parent would look like a hole.
         let line = format!("diff --rados-osd-op-timeout=0 --format json {image}");
         let arguments = connection.arguments(&self.config, &line);
-        let (diff, log) = program::run_bound_with_log("rbd", &arguments, SCAN_LIMIT)
+        let (diff, log) = program::run_bound_with_log("rbd", &arguments, Duration::MAX)
             .map_err(|error| self.explain(&connection, error))?;
         ranges_of(&diff, &log)
     }
