@@ -24,6 +24,7 @@ use vmm::crypt::CryptFile;
 use super::disks::{self, unlocked};
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::capture::{Format, OpenDisk};
+use crate::storage::driver::DriverError;
 use crate::storage::{Images, Volumes, passes};
 use crate::vms::{PlannedDisk, fault, plan};
 
@@ -137,7 +138,12 @@ impl<A: Agreed, L, V: Volumes, I: Images, N> TemplateReconciler<A, L, V, I, N> {
             let files: Vec<_> = iter::once(opened.volume).chain(opened.below).collect();
             // The lowest file is a raw volume or the base of a linked clone.
             let formats = iter::repeat_n(Format::Qcow2, files.len() - 1).chain([Format::Raw]);
+            let allocated = match volumes.allocation_scan(source.volume) {
+                Some(scan) if files.len() == 1 => scan.finish().await.map_err(DriverError::from)?,
+                _ => None,
+            };
             let disk = OpenDisk {
+                allocated,
                 layers: iter::zip(files, formats).collect(),
                 size_bytes: *size_bytes,
             };

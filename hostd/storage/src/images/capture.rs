@@ -2,19 +2,22 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use api::ids::ImageId;
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 pub use vmm::disk::qcow2::Format;
 
-use crate::Progress;
 use crate::convert::{Converter, Job, write_sparse};
 use crate::error::{StorageError, at};
 use crate::file::copy::copy;
 use crate::file::unfinished::{new_file, publish, unfinished};
 use crate::images::image_path;
+use crate::{Progress, progress::report};
 
 const BUFFER_BYTES: u64 = 1 << 20;
 
@@ -25,6 +28,8 @@ pub struct OpenDisk {
     pub layers: Vec<(File, Format)>,
     /// The size of the disk.
     pub size_bytes: u64,
+    /// The ranges that may hold data, if the disk is one block volume whose pool knows them.
+    pub allocated: Option<Vec<Range<u64>>>,
 }
 
 /// Durably writes the image to `folder` within `left` bytes, and returns its SHA-256. An image that
@@ -58,6 +63,9 @@ pub(crate) fn capture(
 
 /// An upper bound of the space that the image takes.
 fn allocated_bytes(disk: &OpenDisk) -> io::Result<u64> {
+    if let Some(ranges) = &disk.allocated {
+        return Ok(ranges.iter().map(|it| it.end - it.start).sum());
+    }
     let mut bytes = 0_u64;
     for (layer, _) in &disk.layers {
         let metadata = layer.metadata()?;
@@ -80,6 +88,12 @@ fn flatten(
     file.set_len(size_bytes).map_err(at("size", path))?;
     for (layer, format) in disk.layers.iter().rev() {
         match format {
+            Format::Raw if disk.allocated.is_some() => {
+                for range in disk.allocated.iter().flatten().cloned() {
+                    copy_range(layer, file, range, size_bytes, &|it| report(progress, it))
+                        .map_err(at("fill", path))?;
+                }
+            }
             Format::Raw if disk.layers.len() > 1 => {
                 copy_base(layer, file, size_bytes, progress).map_err(at("fill", path))?;
             }
@@ -107,7 +121,7 @@ pub(crate) fn copy_base(
     size_bytes: u64,
     progress: &Progress,
 ) -> io::Result<()> {
-    match rustix::fs::seek(source, rustix::fs::SeekFrom::End(0))? {
+    match seek(source, SeekFrom::End(0))? {
         0 => Ok(()),
         len => copy_raw(source, target, len.min(size_bytes), progress),
     }
@@ -117,20 +131,42 @@ pub(crate) fn copy_base(
 pub(crate) fn copy_raw(
     source: &File,
     target: &File,
-    size_bytes: u64,
+    size: u64,
     progress: &Progress,
 ) -> io::Result<()> {
     let metadata = source.metadata()?;
     if metadata.is_file() {
-        return copy(source, target, metadata.len().min(size_bytes), progress);
+        return copy(source, target, metadata.len().min(size), progress);
     }
-    // A block device has no length in its metadata and cannot report holes.
-    let mut buffer = Vec::new();
-    for offset in (0..size_bytes).step_by(BUFFER_BYTES as usize) {
-        buffer.resize(BUFFER_BYTES.min(size_bytes - offset) as usize, 0);
-        source.read_exact_at(&mut buffer, offset)?;
-        write_sparse(target, offset, &buffer)?;
-        crate::progress::report(progress, offset * 100 / size_bytes)?;
+    copy_range(source, target, 0..size, size, &|it| report(progress, it))
+}
+
+/// Copies everything but zeroes in `range` of a volume of `size` bytes, and reports percentages.
+pub(crate) fn copy_range(
+    source: &File,
+    target: &File,
+    range: Range<u64>,
+    size: u64,
+    advanced: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let (mut offset, end) = (range.start, range.end.min(size));
+    let (mut data_end, mut chunk) = (0, Vec::new());
+    while offset < end {
+        // Seeking is slow on some NFS servers, so it happens once per extent.
+        if offset >= data_end {
+            (offset, data_end) = match seek(source, SeekFrom::Data(offset)) {
+                Ok(data) => (data.min(end), seek(source, SeekFrom::Hole(data))?),
+                Err(Errno::NXIO) => break,
+                // Block devices do not report holes.
+                Err(Errno::INVAL) => (offset, size),
+                Err(errno) => return Err(errno.into()),
+            };
+        }
+        chunk.resize(BUFFER_BYTES.min(end - offset) as usize, 0);
+        source.read_exact_at(&mut chunk, offset)?;
+        write_sparse(target, offset, &chunk)?;
+        offset += chunk.len() as u64;
+        advanced(offset * 100 / size)?;
     }
     Ok(())
 }
@@ -165,6 +201,7 @@ mod tests {
             let disk = OpenDisk {
                 layers,
                 size_bytes: SIZE,
+                allocated: None,
             };
             let (folder, image) = (tempfile::tempdir().unwrap(), ImageId::mint());
             let progress = Progress::new(api::units::Percent(0));

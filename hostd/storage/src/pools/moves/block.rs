@@ -2,21 +2,17 @@
 
 use std::fs::File;
 use std::io;
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use api::ids::PoolId;
 use api::pools::Medium;
 use api::units::Percent;
 use hostd_state::Fault;
 use hostd_state::encryption::KeyOwner;
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
 
 use super::{Leftover, MovePlan, target_id};
 use crate::Progress;
-use crate::convert::write_sparse;
-use crate::driver::{self, Access, Fill, MIB, Object};
+use crate::driver::{self, Access, Fill, Object};
+use crate::images::capture::copy_range;
 use crate::pools::pool::Wait;
 use crate::pools::{HostVolumes, Store};
 use crate::vm_state::{Need, remove_state_volumes};
@@ -139,11 +135,9 @@ impl HostVolumes {
                     move |target: &File| -> driver::Result<()> {
                         let mut check = || report(&progress, 0);
                         let map = scan.as_ref().map(|it| it.run(&mut check)).transpose()?;
-                        let ranges = map
-                            .flatten()
-                            .unwrap_or_else(|| Vec::from_iter(Some(0..size)));
-                        for range in ranges {
-                            copy_raw(&source, target, range, size, &progress)?;
+                        let whole = Vec::from_iter(Some(0..size));
+                        for range in map.flatten().unwrap_or(whole) {
+                            copy_range(&source, target, range, size, &|it| report(&progress, it))?;
                         }
                         Ok(())
                     }
@@ -197,34 +191,4 @@ impl HostVolumes {
 pub(super) fn report(progress: &Progress, percent: u64) -> io::Result<()> {
     let sent = progress.send(Percent(percent as u8));
     sent.map_err(|_| io::Error::other("cancelled"))
-}
-
-/// Copies everything but zeroes in `range` of a volume of `size` bytes.
-fn copy_raw(
-    source: &File,
-    target: &File,
-    range: Range<u64>,
-    size: u64,
-    progress: &Progress,
-) -> io::Result<()> {
-    let (mut offset, end) = (range.start, range.end.min(size));
-    let (mut data_end, mut chunk) = (0, Vec::new());
-    while offset < end {
-        // Seeking is slow on some NFS servers, so it happens once per extent.
-        if offset >= data_end {
-            (offset, data_end) = match seek(source, SeekFrom::Data(offset)) {
-                Ok(data) => (data.min(end), seek(source, SeekFrom::Hole(data))?),
-                Err(Errno::NXIO) => break,
-                // Block devices do not report holes.
-                Err(Errno::INVAL) => (offset, size),
-                Err(errno) => return Err(errno.into()),
-            };
-        }
-        chunk.resize(MIB.min(end - offset) as usize, 0);
-        source.read_exact_at(&mut chunk, offset)?;
-        write_sparse(target, offset, &chunk)?;
-        offset += chunk.len() as u64;
-        report(progress, offset * 100 / size)?;
-    }
-    Ok(())
 }
