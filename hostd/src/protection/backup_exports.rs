@@ -79,8 +79,12 @@ impl BackupExports {
             since,
         });
         let point = opening.await?;
+        let (stop, released) = (host.shutdown.child_token(), CancellationToken::new());
+        let close = stop.child_token();
+        let scans = close.clone();
         let mapped = spawn_blocking(move || {
-            let disks = point.disks.iter().map(|disk| map_disk(disk, since));
+            let disks = point.disks.iter();
+            let disks = disks.map(|disk| map_disk(disk, since, scans.clone()));
             let disks: (Vec<_>, Vec<_>) = disks.collect::<io::Result<_>>()?;
             io::Result::Ok((disks, point))
         });
@@ -102,7 +106,6 @@ impl BackupExports {
             disks,
             failure: None,
         };
-        let (stop, released) = (host.shutdown.child_token(), CancellationToken::new());
         let entry = Entry {
             export: export.clone(),
             stop: stop.clone(),
@@ -122,7 +125,6 @@ impl BackupExports {
         info!(%vm, export = %id, %address, "backup export started");
         let revoked = host.revoked;
         spawn(async move {
-            let close = stop.child_token();
             let expiring = async {
                 if let Some(Ok(())) = close
                     .run_until_cancelled(timeout_at(deadline, revoked))
@@ -227,10 +229,11 @@ fn not_listening(error: io::Error) -> ApiError {
     internal("could not listen for NBD clients", &error)
 }
 
-/// Blocks while it reads the disk's allocation and changes.
+/// Blocks while it reads the disk's changes. The allocation scan, which `close` ends, runs later.
 fn map_disk(
     disk: &FrozenDisk,
     since: Option<Checkpoint>,
+    close: CancellationToken,
 ) -> io::Result<(nbd::Export, BackupExportDisk)> {
     let size = disk.size();
     let changed = since
@@ -252,11 +255,16 @@ fn map_disk(
         changed_bytes: extents.iter().map(|it| it.end - it.start).sum(),
         uri: None,
     };
+    let mut check = move || match close.is_cancelled() {
+        true => Err(io::Error::other("the export has ended")),
+        false => Ok(()),
+    };
+    let disk = disk.clone();
     let served = nbd::Export {
         name: token::hex(&token::random::<32>()?),
         size,
         source: Box::new(Source(disk.clone())),
-        allocated: disk.allocated()?,
+        allocated: nbd::Deferred::new(Box::new(move || disk.scan_allocated(&mut check))),
         dirty_bitmap: since.map(|since| nbd::DirtyBitmap {
             name: since.to_string(),
             extents,
@@ -288,3 +296,6 @@ impl DiskSource for Source {
         self.0.read_at(offset, buffer)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,7 @@ mod transmission;
 
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use rustix::net::sockopt;
@@ -33,6 +33,9 @@ const SESSIONS_MAX: usize = 16;
 /// The largest request, which is also the protocol's default.
 const REQUEST_BYTES_MAX: u32 = 32 << 20;
 
+/// A value that is computed, on a blocking thread, when a client first asks for it.
+pub type Deferred<T> = LazyLock<T, Box<dyn FnOnce() -> T + Send>>;
+
 /// One disk. Extents are sorted and disjoint.
 pub struct Export {
     /// The export name, which must be unguessable.
@@ -42,7 +45,7 @@ pub struct Export {
     /// The contents.
     pub source: Box<dyn DiskSource + Send>,
     /// The extents that may hold data, for the `base:allocation` context.
-    pub allocated: Vec<Range<u64>>,
+    pub allocated: Deferred<io::Result<Vec<Range<u64>>>>,
     /// Offered as a second context.
     pub dirty_bitmap: Option<DirtyBitmap>,
 }

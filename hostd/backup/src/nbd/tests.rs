@@ -12,7 +12,7 @@ fn server() -> Server {
         name: "secret/0".into(),
         size: SIZE,
         source: Box::new(MARK.repeat(1 << 18)),
-        allocated: vec![0..512, 1024..2048],
+        allocated: super::Deferred::new(Box::new(|| Ok(vec![0..512, 1024..2048]))),
         dirty_bitmap: Some(DirtyBitmap {
             name: "b".into(),
             extents: vec![512..1024, 4096..SIZE],

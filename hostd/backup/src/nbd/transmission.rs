@@ -92,7 +92,8 @@ impl Session {
                     if flags & !FLAG_REQ_ONE == 0 && !self.contexts.is_empty() =>
                 {
                     let count_max = if flags == 0 { DESCRIPTORS_MAX } else { 1 };
-                    self.block_status(&mut reply, range, count_max).await?;
+                    self.block_status(&mut reply, range, count_max, tasks)
+                        .await?;
                 }
                 (CMD_WRITE | CMD_TRIM | CMD_WRITE_ZEROES, _) => {
                     reply.error(EPERM, "the export is read-only").await?;
@@ -142,13 +143,22 @@ impl Session {
         reply: &mut Reply<'_>,
         range: Range<u64>,
         count_max: usize,
+        tasks: &TaskTracker,
     ) -> io::Result<()> {
         for (number, &context) in self.contexts.iter().enumerate() {
             // The flags inside and outside of the extents.
             let (extents, flags) = match (context, &self.export.dirty_bitmap) {
                 (Context::Dirty, Some(bitmap)) => (&bitmap.extents, [1, 0]),
                 // `NBD_STATE_HOLE` and `NBD_STATE_ZERO`.
-                _ => (&self.export.allocated, [0, 3]),
+                _ => {
+                    let export = self.export.clone();
+                    let compute = move || export.allocated.is_ok();
+                    tasks.spawn_blocking(compute).await?;
+                    match &*self.export.allocated {
+                        Ok(extents) => (extents, [0, 3]),
+                        Err(error) => return reply.error(EIO, &error.to_string()).await,
+                    }
+                }
             };
             let descriptors = descriptors(extents, flags, range.clone(), count_max);
             let (id, is_last) = (context as u32, number + 1 == self.contexts.len());
