@@ -32,6 +32,7 @@ const CHUNK_LEN: usize = 64 * 1024;
 /// # Errors
 /// It does not even begin.
 pub(super) async fn take(control: PathBuf) -> Result<Dump, ControlError> {
+    crate::loading::await_memory(&control).await;
     let (writer, mut reader) = pipe::pipe()?;
     let writer = writer.into_nonblocking_fd()?;
     let asked = spawn(async move {

@@ -65,6 +65,7 @@ mod disk_move;
 mod dump;
 mod firmware;
 mod keys;
+mod loading;
 pub mod migration;
 pub mod output;
 pub mod picture;

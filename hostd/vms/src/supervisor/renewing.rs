@@ -72,19 +72,21 @@ pub enum RenewError {
 }
 
 impl Supervisors {
-    /// Hands a running VM to a new process, and returns the downtime. The upgrade continues if
-    /// this future is dropped.
+    /// Hands a running VM to a new process, and returns the downtime. Once the VM's memory has
+    /// loaded, the upgrade continues even if this future is dropped.
     ///
     /// # Errors
     /// The VM keeps its process, except after [`RenewError::Undecided`] and [`RenewError::Ended`].
     pub async fn renew(&self, vm: VmId) -> Result<Duration, RenewError> {
+        let control = VmFolder::of(&self.shared.config.run, vm).control();
+        crate::loading::await_memory(&control).await;
         let shared = Arc::clone(&self.shared);
         let outcome = self.begin_upgrade(vm, |old, lease_until_ms| {
             let spawned = spawn_heir(shared, old, lease_until_ms);
             Box::pin(async { spawned.await.unwrap_or_else(Event::Failed) })
         })?;
         outcome.await.map_err(|_| RenewError::Undecided)??;
-        Ok(stood(&VmFolder::of(&self.shared.config.run, vm).control()).await)
+        Ok(stood(&control).await)
     }
 
     /// Whether a process of an earlier daemon may still run under that daemon's lease. An upgrade
