@@ -263,28 +263,52 @@ impl Fixture<'_> {
         Ok(())
     }
 
+    /// One attempt to reclaim can end early, with most pages still in RAM.
     async fn push_to_tier(&mut self) -> Result<()> {
-        let file = format!("{CGROUPS}/{}/memory.reclaim", self.cgroup("web").await?);
-        if let Err(error) = self.appliance.agent()?.write(&file, "40M") {
-            println!("reclaim: {error:#}");
-        }
-        self.await_tiered("web").await
+        let cgroup = self.cgroup("web").await?;
+        let file = format!("{CGROUPS}/{cgroup}/memory.reclaim");
+        eventually("the ballast has left the RAM", secs(60), async || {
+            let agent = self.appliance.agent()?;
+            let limit = agent.read(&format!("{CGROUPS}/{cgroup}/memory.swap.max"))?;
+            let outcome = agent.write(&file, "16M swappiness=200");
+            let swapped = self.swapped(&cgroup)? >> 20;
+            let cached = self.statistic_mib(&cgroup, "swapcached ")?;
+            ensure!(
+                swapped >= cached + 24,
+                "{swapped} MiB swapped, {cached} cached, limit {limit}: {outcome:?}"
+            );
+            Ok(Some(()))
+        })
+        .await
+    }
+
+    fn statistic_mib(&mut self, cgroup: &str, name: &str) -> Result<u64> {
+        let file = format!("{CGROUPS}/{cgroup}/memory.stat");
+        let statistics = self.appliance.agent()?.read(&file)?;
+        let bytes = statistics.lines().find_map(|it| it.strip_prefix(name));
+        Ok(bytes.context("no such statistic")?.parse::<u64>()? >> 20)
     }
 
     async fn regain_huge_pages(&mut self) -> Result<()> {
         let setting = "/sys/kernel/mm/transparent_hugepage/khugepaged/max_ptes_swap";
         ensure!(self.appliance.agent()?.read(setting)?.trim() == "0");
         self.push_to_tier().await?;
+        let cgroup = self.cgroup("web").await?;
+        let before = self.statistic_mib(&cgroup, "shmem_thp ")?;
+        ensure!(before <= 40, "{before} MiB are still in huge pages");
         self.verify("web").await?;
-        let file = format!("{CGROUPS}/{}/memory.stat", self.cgroup("web").await?);
-        eventually("the ballast is in huge pages", secs(180), async || {
-            let stat = self.appliance.agent()?.read(&file)?;
-            let line = stat.lines().find_map(|it| it.strip_prefix("shmem_thp "));
-            let bytes: u64 = line.context("no shmem_thp")?.parse()?;
-            ensure!(bytes >= 46 << 20, "{bytes} bytes");
-            Ok(Some(()))
+        let started = Instant::now();
+        let after = eventually("the ballast is in huge pages", secs(90), async || {
+            let mib = self.statistic_mib(&cgroup, "shmem_thp ")?;
+            ensure!(mib >= 46, "{mib} MiB, from {before}");
+            Ok(Some(mib))
         })
-        .await
+        .await?;
+        println!(
+            "huge pages: {before} MiB, and {after} MiB after {:.0?}",
+            started.elapsed()
+        );
+        Ok(())
     }
 
     async fn fail_during_removal(&mut self) -> Result<()> {
