@@ -2,7 +2,7 @@
 //!
 //! Most tests are lists of steps on one cluster of three hosts. Each step has a new VM.
 
-mod cluster_update;
+pub(crate) mod cluster_update;
 mod evidence;
 mod faults;
 mod figures;

@@ -15,11 +15,12 @@ pub mod figures;
 mod fixture;
 mod lifecycle;
 mod outages;
+mod update;
 
 /// Names the steps to run instead of a test's own, separated by commas.
 const STEPS_VARIABLE: &str = "LQX_REPLICATED_STEPS";
 /// All steps, in the order in which they run.
-const STEPS: [&str; 14] = [
+const STEPS: [&str; 15] = [
     "encryption",
     "refusals",
     "daemons",
@@ -32,6 +33,7 @@ const STEPS: [&str; 14] = [
     "full",
     "full-failover",
     "hang",
+    "update",
     "figures",
     "deletion",
 ];
@@ -90,6 +92,7 @@ async fn perform(fixture: &mut Fixture<'_>, step: &str) -> Result<()> {
         "full" => faults::fills_up(fixture).await,
         "full-failover" => outages::host_loss_while_full(fixture).await,
         "hang" => faults::hangs(fixture).await,
+        "update" => Box::pin(update::live(fixture)).await,
         "figures" => figures::measure(fixture).await,
         "deletion" => lifecycle::delete(fixture).await,
         _ => bail!("unknown step"),
@@ -126,6 +129,12 @@ fn passes_the_contract_and_recovers_from_its_disks() -> Result<()> {
 #[ignore = "needs 10 GiB of memory"]
 fn encrypted_disks_are_recovered_with_the_recovery_key() -> Result<()> {
     run("replicated_encrypted", "encryption,recovery")
+}
+
+#[test]
+#[ignore = "needs 10 GiB of memory"]
+fn a_guest_writes_through_a_live_update() -> Result<()> {
+    run("replicated_update", "update")
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn the_cluster_updates_itself_live_and_with_reboots() -> Result<()> {
 }
 
 /// Returns the image's SHA-256 once every host has accepted it.
-async fn distribute(api: &Client, file: Vec<u8>, live: bool) -> Result<String> {
+pub async fn distribute(api: &Client, file: Vec<u8>, live: bool) -> Result<String> {
     eventually("the cluster can update itself", BOOT, async || {
         Ok(api.cluster_update_get().await?.available.then_some(()))
     })
@@ -102,7 +102,7 @@ async fn is_suspended(api: &Client) -> Result<bool> {
 }
 
 /// Returns whether a host's failover was suspended meanwhile.
-async fn update(api: &Client, sha256: String) -> Result<bool> {
+pub async fn update(api: &Client, sha256: String) -> Result<bool> {
     let request = ClusterUpdateStart {
         sha256,
         ..ClusterUpdateStart::default()
