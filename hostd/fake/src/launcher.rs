@@ -82,6 +82,7 @@ struct Process {
     saving: Saving,
     failure: Option<VmReport>,
     hangs: bool,
+    disk_wait: Option<VmReport>,
     platform: PlannedPlatform,
     /// The offset to which the guest has set its clock.
     rtc_offset: Option<i64>,
@@ -237,6 +238,14 @@ impl FakeLauncher {
         self.tell();
     }
 
+    /// Pauses a guest because its storage rejects a write.
+    pub fn wait_for_disk(&self, vm: VmId, report: VmReport) {
+        if let Some(process) = lock(&self.shared.table).vms.get_mut(&vm) {
+            process.disk_wait = Some(report);
+        }
+        self.tell();
+    }
+
     /// Its guest hangs from now on, or does not any more.
     pub fn hangs(&self, vm: VmId, hangs: bool) {
         if let Some(process) = lock(&self.shared.table).vms.get_mut(&vm) {
@@ -282,6 +291,7 @@ impl FakeLauncher {
             saving: Saving::No,
             failure: None,
             hangs: false,
+            disk_wait: None,
             platform: PlannedPlatform::default(),
             rtc_offset: None,
             controllers: BTreeMap::new(),
@@ -367,6 +377,7 @@ impl FakeLauncher {
                 saving: Saving::No,
                 failure: None,
                 hangs: false,
+                disk_wait: None,
                 platform: plan.platform,
                 rtc_offset: None,
                 controllers,
@@ -400,7 +411,7 @@ impl Launcher for FakeLauncher {
             button: process.button.map(|pressed| pressed.elapsed()),
             panicked: false,
             failure: process.failure.clone(),
-            disk_wait: None,
+            disk_wait: process.disk_wait.clone(),
             hangs: Some(process.hangs),
             plugs: process.plugs.clone(),
             saving: process.saving.clone(),

@@ -434,7 +434,7 @@ impl Pools for FakeVolumes {
         lock(&self.away).clone().map_or(Ok(()), Err)
     }
 
-    fn vms_with_io(&self, _: PoolId) -> Vec<VmId> {
+    fn vms_with_io(&self, _: PoolId, _: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
         lock(&self.with_io).clone()
     }
 

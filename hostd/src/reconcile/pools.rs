@@ -1,7 +1,7 @@
 //! Shared pools: mounted on this host, and looked after.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::ids::{HostId, PoolId, TaskId, VmId};
@@ -153,13 +153,15 @@ fn lost_for_long(alone: &Alone, want: &WantedPool, is_here: bool, now: Instant) 
     false
 }
 
-/// Fails over the VMs of a lost pool, except the `working` ones. Older hosts move all or none.
+/// Fails over the VMs of a lost pool, except the `working` ones. Older hosts move all or none,
+/// and so does a shared-LUN pool, whose fence would kill the remaining VMs.
 fn evacuation(state: &State, pool: PoolId, host: HostId, working: &[VmId]) -> Option<Command> {
     let mut vms = state.stuck_on(host, pool);
     vms.retain(|vm| !working.contains(vm));
+    let fences_host = state.pool(pool)?.datastore.is_some();
     if vms.is_empty() {
         None
-    } else if working.is_empty() || !state.has(Feature::PartialPoolLoss) {
+    } else if working.is_empty() || fences_host || !state.has(Feature::PartialPoolLoss) {
         Some(Command::PoolLost { pool, host })
     } else {
         Some(Command::PoolLostFor { pool, host, vms })
@@ -169,6 +171,7 @@ fn evacuation(state: &State, pool: PoolId, host: HostId, working: &[VmId]) -> Op
 impl<A, L, V, I, N> PoolReconciler<A, L, V, I, N>
 where
     A: Agreed,
+    L: Launcher,
     V: Pools,
 {
     async fn perform(&self, step: Step) -> Result<(), RoundError> {
@@ -211,8 +214,12 @@ where
                     self.agreed.report(Command::Storage { change }).await?;
                 }
                 let lost = lost_for_long(&self.alone, &want, outcome.is_ok(), Instant::now());
+                let (volumes, launcher) = (&self.hands.volumes, &self.hands.launcher);
                 // Also before the pool counts as lost, so that the checks have a result by then.
-                let working = self.hands.volumes.vms_with_io(pool);
+                let mut working = volumes.vms_with_io(pool, &|vm| launcher.process_id(vm));
+                // Reads also succeed where writes lack a reservation or an extension.
+                let all = LazyLock::new(|| launcher.list());
+                working.retain(|vm| all.iter().any(|it| it.vm == *vm && it.disk_wait.is_none()));
                 if lost
                     && want.sorely_missed
                     && let Some(command) =
@@ -262,7 +269,7 @@ impl<A, L, V, I, N> Reconciler for PoolReconciler<A, L, V, I, N>
 where
     A: Agreed,
     V: Pools,
-    L: Send + Sync + 'static,
+    L: Launcher,
     I: Send + Sync + 'static,
     N: Send + Sync + 'static,
 {

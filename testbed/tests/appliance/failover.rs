@@ -5,6 +5,7 @@ mod block;
 mod network_change;
 mod trial;
 pub(crate) mod witness;
+mod working_io;
 
 use std::time::Instant;
 

@@ -344,6 +344,20 @@ impl PoolDriver for Target {
         Some(report)
     }
 
+    fn independent_devices(&self) -> Vec<(Object, PathBuf)> {
+        let maps = Map::all(&self.settings.target);
+        let units = Vec::from_iter(self.sessions().iter().flat_map(Session::units));
+        let device = |(binding, _): (LunBinding, bool)| {
+            let name = self.map_name(&binding);
+            let device = match maps.iter().find(|it| it.name == name) {
+                Some(map) => &map.device,
+                None => &units.iter().find(|it| it.wwid == binding.wwid)?.device,
+            };
+            Some((Object::Volume(binding.volume), device.clone()))
+        };
+        self.owner.luns().into_iter().filter_map(device).collect()
+    }
+
     fn status(&self) -> Result<PoolStatus> {
         let (bindings, mut status) = (self.owner.luns(), PoolStatus::default());
         self.refresh()?;

@@ -260,8 +260,8 @@ pub trait PoolDriver: Send + Sync {
     fn attached(&self) -> Vec<Object> {
         Vec::new()
     }
-    /// The block devices of the attached objects, if they can work while the pool's probe fails and
-    /// refuse reads once this host is fenced. Does not contact the storage.
+    /// The block devices that each attached object needs, if they can work while the pool's probe
+    /// fails. Does not contact the storage.
     fn independent_devices(&self) -> Vec<(Object, PathBuf)> {
         Vec::new()
     }

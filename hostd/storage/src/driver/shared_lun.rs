@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -303,6 +304,18 @@ impl PoolDriver for Driver {
         let mapped = self.mapped();
         let objects: BTreeSet<_> = mapped.iter().filter_map(|it| names::object(it)).collect();
         objects.into_iter().collect()
+    }
+
+    /// Only the metadata says which volumes need a base, so each base counts for all of them.
+    fn independent_devices(&self) -> Vec<(Object, PathBuf)> {
+        let (attached, mut devices) = (self.attached(), Vec::new());
+        for (name, device) in self.mapped_devices() {
+            match name.starts_with(names::BASE_PREFIX) {
+                true => devices.extend(attached.iter().map(|it| (*it, device.clone()))),
+                false => devices.extend(names::object(&name).map(|it| (it, device))),
+            }
+        }
+        devices
     }
 
     fn detach(&self, object: Object) -> Result<()> {

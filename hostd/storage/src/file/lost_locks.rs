@@ -9,6 +9,7 @@ use std::io;
 use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use api::ids::PoolId;
 use rustix::fs::{Advice, fadvise};
@@ -22,9 +23,29 @@ const FOLIO_BYTES: u64 = 2 << 20;
 
 /// Whether the process has lost the lock of a file in this pool. Blocks while the server is down.
 pub fn has_lost_lock(pid: u32, pool: PoolId) -> io::Result<bool> {
+    let pool = pool.to_string();
+    // A VM can outlive a detached mount, whose paths begin at the export.
+    let is_in_pool = |it: &Path| it.starts_with("/volumes") || it.iter().any(|it| *it == *pool);
+    any_open_file(pid, is_in_pool, |file| {
+        let reopen = || File::open(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        // A server with a failing disk fails the read without the lock as well.
+        Ok(
+            read_uncached(file).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
+                && on_server(file)
+                && read_uncached(&reopen()?).is_ok(),
+        )
+    })
+}
+
+/// Whether `test` holds for a selected file of a process. It gets the process's own open file.
+pub(crate) fn any_open_file(
+    pid: u32,
+    select: impl Fn(&Path) -> bool,
+    mut test: impl FnMut(&File) -> io::Result<bool>,
+) -> io::Result<bool> {
     let process = Pid::from_raw(pid.cast_signed()).ok_or(Errno::SRCH)?;
     let process = pidfd_open(process, PidfdFlags::empty())?;
-    let (pool, mut seen) = (pool.to_string(), Vec::new());
+    let mut seen = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let entry = entry?;
         // A descriptor may be closed at any time.
@@ -34,7 +55,7 @@ pub fn has_lost_lock(pid: u32, pool: PoolId) -> io::Result<bool> {
         ) else {
             continue;
         };
-        if !path.iter().any(|part| *part == *pool) || seen.contains(&path) {
+        if !select(&path) || seen.contains(&path) {
             continue;
         }
         seen.push(path);
@@ -42,18 +63,14 @@ pub fn has_lost_lock(pid: u32, pool: PoolId) -> io::Result<bool> {
             Err(Errno::BADF) => continue,
             file => File::from(file?),
         };
-        // A server with a failing disk fails the read without the lock as well.
-        if read_uncached(&file).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
-            && on_server(&file)
-            && read_uncached(&File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?).is_ok()
-        {
+        if test(&file)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn read_uncached(file: &File) -> io::Result<usize> {
+pub(crate) fn read_uncached(file: &File) -> io::Result<usize> {
     fadvise(file, 0, NonZeroU64::new(FOLIO_BYTES), Advice::DontNeed)?;
     // Direct I/O on NFS needs no alignment.
     file.read_at(&mut [0; 512], 0)

@@ -24,7 +24,6 @@ use crate::driver::{self, CONNECTING, Claim, DriverError, Object, Ownership, Poo
 use crate::error::StorageError;
 use crate::file::shared::{AWAY, PoolPlan, SharedPool, connecting};
 use crate::pools::datastore::Member;
-use crate::pools::io_checks::IoChecks;
 use crate::pools::{HostVolumes, Places};
 use crate::{Stored, locked};
 
@@ -248,7 +247,6 @@ pub(crate) struct BlockPool {
     pub(crate) disk_progress: Mutex<Option<(TaskId, DiskProgress)>>,
     /// Locked during such a step.
     changing_disks: Arc<AsyncMutex<()>>,
-    pub(super) io_checks: Mutex<IoChecks>,
     health: watch::Sender<Result<(), Fault>>,
     /// When the next probe is due. Locked during a probe.
     next_probe: Arc<AsyncMutex<Instant>>,
@@ -270,7 +268,6 @@ impl BlockPool {
             status: Mutex::default(),
             disk_progress: Mutex::default(),
             changing_disks: Arc::default(),
-            io_checks: Mutex::default(),
             health: watch::Sender::new(Err(connecting())),
             next_probe: Arc::new(AsyncMutex::new(Instant::now())),
             disconnecting: AsyncMutex::default(),

@@ -1,7 +1,8 @@
 //! Finds the VMs whose I/O still works while their pool's probe fails.
 //!
-//! A Ceph probe needs a login, which a mapped disk does not. Each check reads other parts of the
-//! disk, because one read reaches only one OSD. A read that hangs prevents all further checks.
+//! A probe needs more than an open disk does: a login, a mount or the pool's metadata. Each check
+//! of a device reads other blocks, because one read reaches only one OSD or LUN. A read that hangs
+//! prevents all further checks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,27 +14,38 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use api::ids::{PoolId, VmId};
+use api::ids::{PoolId, VmId, VolumeId};
 use api::vms::VmPhase;
 use hostd_state::{State, VmRecord};
 use rustix::fs::OFlags;
 
 use super::HostVolumes;
 use crate::driver::{Object, file_name, length};
+use crate::file::lost_locks::{any_open_file, read_uncached};
 use crate::locked;
 
-/// A device has failed when no check has passed for this time.
+/// A target has failed when no check has passed for this time.
 const FAILED_AFTER: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 const READS_PER_CHECK: u32 = 4;
 const BLOCK: usize = 4096;
 const WRITES_POLL: Duration = Duration::from_millis(100);
 
-/// The checks of one pool, by device.
-pub(super) type IoChecks = BTreeMap<PathBuf, DeviceCheck>;
+type Pids<'a> = dyn Fn(VmId) -> Option<u32> + 'a;
+/// The checks of one pool.
+pub(super) type IoChecks = BTreeMap<Target, Check>;
 
-/// Repeats the check of one device, with one thread at a time.
-pub(super) struct DeviceCheck {
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Target {
+    Device(PathBuf),
+    /// The files of these volumes that a process has open.
+    Files(u32, Vec<VolumeId>),
+    /// Fails while other hosts wait for a shared-LUN pool's metadata, which only a fence can take.
+    Metadata,
+}
+
+/// Repeats the check of one target, with one thread at a time.
+pub(super) struct Check {
     /// When a check last passed, or when the first one started.
     passed: Instant,
     due: Instant,
@@ -47,27 +59,36 @@ struct Block([u8; BLOCK]);
 
 impl HostVolumes {
     /// See [`super::Pools::vms_with_io`].
-    pub(super) fn check_io(&self, id: PoolId) -> Option<Vec<VmId>> {
-        let pool = locked(&self.blocks).get(&id)?.clone();
-        let mut checks = locked(&pool.io_checks);
+    pub(super) fn check_io(&self, id: PoolId, pid: &Pids<'_>) -> Option<Vec<VmId>> {
+        let (host, now) = (self.place.host, Instant::now());
+        let block = locked(&self.blocks).get(&id).cloned();
+        let mut checks = locked(&self.io_checks);
+        let checks = checks.entry(id).or_default();
         checks.retain(|_, check| check.begin_round());
-        let mut vms = self
-            .places
-            .query(|state| Some(state.stuck_on(self.place.host, id)))?;
+        let mut vms = self.places.query(|state| Some(state.stuck_on(host, id)))?;
         if vms.is_empty() {
             return None;
         }
-        let (mapped, now) = (pool.driver.independent_devices(), Instant::now());
+        let mapped = block.map(|it| it.driver.independent_devices());
         vms.retain(|vm| {
-            let devices = self
+            let pid = pid(*vm);
+            let targets = self
                 .places
-                .query(|it| devices_of(it, it.vm(*vm)?, id, &mapped));
-            let mut works = devices.is_some();
-            for device in devices.into_iter().flatten() {
-                let check = checks
-                    .entry(device.clone())
-                    .or_insert(DeviceCheck::new(now));
-                works &= check.poll(now, move || check_device(&device).is_ok());
+                .query(|it| targets_of(it, it.vm(*vm)?, id, mapped.as_deref(), pid));
+            let mut works = targets.is_some();
+            for target in targets.into_iter().flatten() {
+                let places = self.places.clone();
+                let check = checks.entry(target.clone()).or_insert(Check::new(now));
+                works &= check.poll(now, move || match target {
+                    Target::Device(device) => check_device(&device).is_ok(),
+                    Target::Files(pid, volumes) => can_read_files(pid, &volumes),
+                    Target::Metadata => {
+                        places.query(|state| {
+                            let store = state.pool(id)?.datastore.as_ref()?;
+                            Some(store.is_blocked_by(state, host))
+                        }) != Some(true)
+                    }
+                });
             }
             works
         });
@@ -75,24 +96,45 @@ impl HostVolumes {
     }
 }
 
-/// A VM's devices in a pool. `None` if it has none, or still needs the pool to start.
-fn devices_of(
+/// What a VM needs of a pool. `None` if it has nothing open there, or is still starting.
+fn targets_of(
     state: &State,
     vm: &VmRecord,
     pool: PoolId,
-    mapped: &[(Object, PathBuf)],
-) -> Option<Vec<PathBuf>> {
-    let find = |object| Some(mapped.iter().find(|it| it.0 == object)?.1.clone());
-    let mut devices = Vec::from_iter(find(Object::VmState(vm.id, vm.migrations.state_epoch)));
-    for disk in &vm.disks {
-        if state.volume(disk.volume)?.pool == Some(pool) {
-            devices.extend(find(Object::Volume(state.stored_id(disk.volume))));
-        }
+    mapped: Option<&[(Object, PathBuf)]>,
+    pid: Option<u32>,
+) -> Option<Vec<Target>> {
+    let volumes = vm.disks.iter().filter_map(|it| state.volume(it.volume));
+    let volumes = volumes.filter(|it| it.pool == Some(pool));
+    let volumes = volumes.map(|it| state.stored_id(it.id));
+    let mut targets = if let Some(mapped) = mapped {
+        let mut objects = Vec::from_iter(volumes.map(Object::Volume));
+        objects.push(Object::VmState(vm.id, vm.migrations.state_epoch));
+        let own = mapped.iter().filter(|it| objects.contains(&it.0));
+        own.map(|it| Target::Device(it.1.clone())).collect()
+    } else {
+        vec![Target::Files(pid?, volumes.collect())]
+    };
+    if !targets.is_empty() && state.pool(pool)?.datastore.is_some() {
+        targets.push(Target::Metadata);
     }
-    (vm.phase != VmPhase::Starting && !devices.is_empty()).then_some(devices)
+    (vm.phase != VmPhase::Starting && !targets.is_empty()).then_some(targets)
 }
 
-impl DeviceCheck {
+/// Reads under the process's own locks. Closing an NFS file also waits for its cached writes.
+fn can_read_files(pid: u32, volumes: &[VolumeId]) -> bool {
+    // A failed probe may have detached the mount, which removes the pool's ID from the paths.
+    let names = Vec::from_iter(volumes.iter().map(|it| format!("/volumes/{it}.")));
+    let is_layer = |path: &Path| names.iter().any(|it| path.to_string_lossy().contains(it));
+    let mut found = false;
+    let failed = any_open_file(pid, is_layer, |file| {
+        found = true;
+        Ok(read_uncached(file).is_err())
+    });
+    found && matches!(failed, Ok(false))
+}
+
+impl Check {
     fn new(now: Instant) -> Self {
         Self {
             passed: now,
@@ -107,7 +149,7 @@ impl DeviceCheck {
         take(&mut self.was_polled) || self.running.as_ref().is_some_and(|it| !it.is_finished())
     }
 
-    /// Starts `check` if it is due, and returns whether the device works.
+    /// Starts `check` if it is due, and returns whether the target works.
     fn poll(&mut self, now: Instant, check: impl FnOnce() -> bool + Send + 'static) -> bool {
         self.was_polled = true;
         let finished = self.running.take_if(|it| it.is_finished());
@@ -175,7 +217,7 @@ mod tests {
     #[test]
     fn a_device_fails_a_minute_after_its_last_passed_check() {
         let start = Instant::now();
-        let mut check = DeviceCheck::new(start);
+        let mut check = Check::new(start);
         let rounds = [
             (0, true),
             (50, true),
@@ -196,10 +238,10 @@ mod tests {
     #[test]
     fn a_hung_check_is_not_replaced_by_one_that_would_pass() {
         let start = Instant::now();
-        let mut check = DeviceCheck::new(start);
+        let mut check = Check::new(start);
         let (release, blocked) = std::sync::mpsc::channel::<()>();
         assert!(check.poll(start, move || blocked.recv().is_err()));
-        let thread = |it: &DeviceCheck| it.running.as_ref().unwrap().thread().id();
+        let thread = |it: &Check| it.running.as_ref().unwrap().thread().id();
         let hung = thread(&check);
         assert!(!check.poll(start + FAILED_AFTER, || true));
         assert_eq!(thread(&check), hung);
@@ -220,6 +262,23 @@ mod tests {
             writes_are_stuck(sysfs.path(), 7).unwrap()
         });
         assert_eq!(stuck, [false, false, false, true]);
+    }
+
+    #[test]
+    fn each_open_layer_must_be_readable_through_the_process() {
+        let pool = tempfile::tempdir().unwrap();
+        fs::create_dir(pool.path().join("volumes")).unwrap();
+        let [own, other] = [(); 2].map(|()| VolumeId::mint());
+        let path = |id: VolumeId, layer: &str| pool.path().join(format!("volumes/{id}.{layer}"));
+        let works = || can_read_files(std::process::id(), &[own]);
+        fs::write(path(own, "raw"), [1; 512]).unwrap();
+        assert!(!works());
+        let _base = File::open(path(own, "raw")).unwrap();
+        // A write-only descriptor fails reads, like one that has lost its lock.
+        let _other = File::create(path(other, "raw")).unwrap();
+        assert!(works());
+        let _overlay = File::create(path(own, "1.qcow2")).unwrap();
+        assert!(!works());
     }
 
     #[test]

@@ -72,7 +72,7 @@ pub trait Pools: Send + Sync + 'static {
 
     /// The VMs whose I/O works although this host has reported their pool as unavailable. Does not
     /// block: regular calls keep the checks running.
-    fn vms_with_io(&self, _pool: PoolId) -> Vec<VmId> {
+    fn vms_with_io(&self, _pool: PoolId, _pid: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
         Vec::new()
     }
 
@@ -277,6 +277,7 @@ pub struct HostVolumes {
     shared: Arc<Mutex<BTreeMap<PoolId, SharedPool>>>,
     checkpoints: CheckpointStore,
     keyring: Keyring,
+    io_checks: Arc<Mutex<BTreeMap<PoolId, io_checks::IoChecks>>>,
     write_rates: Arc<Mutex<write_rates::WriteRates>>,
     datastore_wake: tokio::sync::watch::Sender<u64>,
 }
@@ -299,6 +300,7 @@ impl HostVolumes {
             shared: Arc::default(),
             blocks: Arc::default(),
             keyring: Keyring::default(),
+            io_checks: Arc::default(),
             write_rates: Arc::default(),
             datastore_wake: tokio::sync::watch::Sender::new(0),
         }
@@ -391,8 +393,8 @@ impl Pools for HostVolumes {
         Some(status)
     }
 
-    fn vms_with_io(&self, pool: PoolId) -> Vec<VmId> {
-        self.check_io(pool).unwrap_or_default()
+    fn vms_with_io(&self, pool: PoolId, pid: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
+        self.check_io(pool, pid).unwrap_or_default()
     }
 
     fn paths(&self, pool: PoolId) -> Option<HostPaths> {

@@ -219,6 +219,16 @@ async fn the_disks_in_a_pool_share_its_limits_as_they_come() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_leaves_a_host_whose_probes_fail_only_when_its_io_fails_too() {
+    stays_until(|world| world.hands.volumes.set_vms_with_io(vec![VmId::mint()])).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_that_can_read_but_not_write_leaves_a_host_whose_probes_fail() {
+    let report = hostd_state::VmReport::NoRoom;
+    stays_until(|world| world.hands.launcher.wait_for_disk(world.vm, report)).await;
+}
+
+async fn stays_until(fault: impl FnOnce(&World)) {
     let (world, pool, _) = World::in_pool().await;
     let (vm, agreed, volumes) = (world.vm, &world.agreed, &world.hands.volumes);
     for host in ["beta", "gamma"].map(|it| world.joined(it)) {
@@ -251,7 +261,7 @@ async fn a_vm_leaves_a_host_whose_probes_fail_only_when_its_io_fails_too() {
     assert_eq!(agreed.read(|it| it.stuck_on(world.host, pool)), [vm]);
     assert_eq!(world.process(), Some((1, Phase::Running)));
 
-    volumes.set_vms_with_io(vec![VmId::mint()]);
+    fault(&world);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_ne!(agreed.read(|it| it.vm(vm).unwrap().host), world.host);
     reconcilers.shutdown().await;

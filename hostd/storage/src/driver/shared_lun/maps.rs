@@ -32,8 +32,12 @@ impl Driver {
 
     /// The logical volumes that have a device.
     pub(super) fn mapped(&self) -> Vec<String> {
+        self.mapped_devices().map(|(name, _)| name).collect()
+    }
+
+    pub(super) fn mapped_devices(&self) -> impl Iterator<Item = (String, PathBuf)> {
         let blocks = entries("/sys/block");
-        blocks.filter_map(|it| self.name_in(&it)).collect()
+        blocks.filter_map(|it| Some((self.name_in(&it)?, Path::new("/dev").join(it.file_name()?))))
     }
 
     /// The logical volume and the length of the device with this number.
