@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use api::ids::NetworkId;
 use futures_util::future::BoxFuture;
-use hostd_network::{HostAddress, Links, NetworkPlan};
+use hostd_network::{HostAddress, Links, NetworkPlan, PortSpec};
 use hostd_state::Fault;
 use hostd_sys::fault;
 
@@ -23,6 +23,7 @@ struct Table {
     networks: BTreeMap<NetworkId, NetworkPlan>,
     failing: Option<Fault>,
     made: u64,
+    checked_ports: usize,
 }
 
 impl FakeLinks {
@@ -34,6 +35,11 @@ impl FakeLinks {
     /// How often a network that was not there was made.
     pub fn made(&self) -> u64 {
         lock(&self.table).made
+    }
+
+    /// How often a port was checked.
+    pub fn checked_ports(&self) -> usize {
+        lock(&self.table).checked_ports
     }
 
     /// From now on making a network fails so, or works again.
@@ -60,6 +66,11 @@ impl Links for FakeLinks {
 
     async fn remove(&self, network: NetworkId) -> Result<(), Fault> {
         lock(&self.table).networks.remove(&network);
+        Ok(())
+    }
+
+    async fn update_ports(&self, ports: Vec<PortSpec>) -> Result<(), Fault> {
+        lock(&self.table).checked_ports += ports.len();
         Ok(())
     }
 

@@ -31,6 +31,8 @@ const ALIAS: &str = "lqx:network:";
 const CLAIM: &str = "lqx-n-";
 /// After the daemon starts, a VM may ask for a tap before the network has been reconciled.
 const NETWORK_WAIT: Duration = Duration::from_secs(10);
+/// Up to this many taps are requested by name, instead of in a dump of all links.
+const LOOKUPS_MAX: usize = 4;
 
 /// The bridges of this host.
 #[derive(Clone)]
@@ -409,10 +411,19 @@ impl BridgeLinks {
 
     async fn update_ports_now(&self, ports: &[PortSpec]) -> Result<(), BridgeError> {
         let _alone = self.services.lock().await;
-        let links = self.netlink.links().await?;
+        let mut links = Vec::new();
+        if ports.len() > LOOKUPS_MAX {
+            links = self.netlink.links().await?;
+        } else if !ports.is_empty() {
+            links = self.netlink.host_links().await?;
+            for port in ports {
+                links.extend(self.netlink.link(&port.name).await?);
+            }
+        }
+        let by_name = BTreeMap::from_iter(links.iter().map(|it| (&it.name, it)));
         let mut result = Ok(());
         for port in ports {
-            if let Some(tap) = named(&links, &port.name)
+            if let Some(tap) = by_name.get(&port.name)
                 && let Err(error) = self.connect(&links, tap, port.network).await
                 && self.netlink.link(&port.name).await?.is_some()
             {

@@ -186,7 +186,7 @@ where
         rounds.push(volumes.round().await);
     }
     rounds.extend([
-        reconciler!(on, networks::NetworkReconciler[settled])
+        reconciler!(on, networks::NetworkReconciler[settled, checked, connected])
             .round()
             .await,
         reconciler!(on, moves::MoveReconciler).round().await,
@@ -283,7 +283,7 @@ impl Reconcilers {
         let volumes = pools::drive_volumes(agreed.clone(), host, hands.clone(), stopped);
         all.start("pool volumes", volumes);
         all.drive(
-            reconciler!(on, networks::NetworkReconciler[settled]),
+            reconciler!(on, networks::NetworkReconciler[settled, checked, connected]),
             changes(),
         );
         all.drive(reconciler!(on, moves::MoveReconciler), changes());

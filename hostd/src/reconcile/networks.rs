@@ -1,7 +1,7 @@
 //! Networks: bridges, addresses and DHCP on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::ids::{HostId, NetworkId};
@@ -9,6 +9,7 @@ use api::networks::{NetworkKind, NetworkPhase};
 use hostd_state::networks::uplinks::HostNetworkReport;
 use hostd_state::networks::{NetworkRecord, Subnet};
 use hostd_state::{Command, Fault, Report, State};
+use hostd_sys::lock;
 use tracing::{info, warn};
 
 use super::settled::Settled;
@@ -27,6 +28,10 @@ pub struct NetworkReconciler<A, L, V, I, N> {
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
     pub(super) settled: Settled<(Vec<WantedNetwork>, Vec<PortSpec>, Option<HostNetworkReport>)>,
+    /// The networks, without their guests, at the last check of all links and ports.
+    pub(super) checked: Settled<(Vec<WantedNetwork>, Option<HostNetworkReport>)>,
+    /// The network of each port after the last round. Empty if that round failed.
+    pub(super) connected: Mutex<BTreeMap<String, NetworkId>>,
 }
 
 /// A network, as far as it matters here.
@@ -204,7 +209,16 @@ where
             return Ok(pause);
         }
         let (want, _, uplinks) = input;
-        let have = self.hands.links.list().await?;
+        let connected = std::mem::take(&mut *lock(&self.connected));
+        let mut networks = (want.clone(), uplinks.clone());
+        for plan in networks.0.iter_mut().flat_map(|it| &mut it.plan) {
+            plan.guests.clear();
+        }
+        let next_check = self.checked.remaining(&networks);
+        let have = match next_check {
+            Some(_) => Vec::new(),
+            None => self.hands.links.list().await?,
+        };
         let mut again = IDLE;
         let host = Some(self.host);
         let observed = |network, report| Command::NetworkObserved {
@@ -214,6 +228,9 @@ where
         };
         for step in plan(&want, &have) {
             match step {
+                // Only the guests have changed, and an uplink network serves them no DHCP.
+                Step::Ensure(it, ..)
+                    if next_check.is_some() && matches!(it.kind, PlanKind::Uplink { .. }) => {}
                 Step::Ensure(wanted, phase, told) => {
                     let network = wanted.network;
                     let outcome = self.hands.links.ensure(wanted).await;
@@ -242,9 +259,16 @@ where
             }
         }
         let ports = self.agreed.read(|state| ports(state, self.host));
-        self.hands.links.update_ports(ports.clone()).await?;
+        let mut due = ports.clone();
+        due.retain(|it| next_check.is_none() || connected.get(&it.name) != Some(&it.network));
+        self.hands.links.update_ports(due).await?;
         if again == IDLE && want.iter().all(|it| it.phase == NetworkPhase::Ready) {
-            self.settled.record((want, ports, uplinks));
+            again = next_check.unwrap_or(IDLE);
+            lock(&self.connected).extend(ports.iter().map(|it| (it.name.clone(), it.network)));
+            if next_check.is_none() {
+                self.checked.record(networks);
+            }
+            self.settled.record_for((want, ports, uplinks), again);
         }
         Ok(again)
     }

@@ -168,6 +168,45 @@ async fn unrelated_changes_neither_probe_a_pool_nor_list_the_images() {
     reconcilers.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_new_nic_leaves_the_other_ports_and_the_uplinks_to_the_timer() {
+    let world = World::new();
+    let (network, task) = (NetworkId::mint(), TaskId::mint());
+    let spec = NetworkCreate {
+        name: name("wan"),
+        kind: NetworkKind::Uplink {
+            uplink: "eth0".into(),
+        },
+        options: Default::default(),
+    };
+    world.agreed.apply(Command::NetworkCreate {
+        network,
+        task,
+        spec,
+    });
+    world.settle().await;
+    let reconcilers = world.spawn();
+    sleep(Duration::from_secs(5)).await;
+    world.hands.links.remove(network).await.unwrap();
+    let before = world.hands.links.checked_ports();
+    let spec = serde_json::json!({
+        "name": "new", "memory": 32, "vcpus": 1,
+        "boot": {"kernel": {"kernel": "kernel", "cmdline": ""}}, "nics": [{"network": "lan"}],
+    });
+    world.agreed.apply(Command::VmCreate {
+        vm: VmId::mint(),
+        host: world.host,
+        spec: serde_json::from_value(spec).unwrap(),
+        macs: vec!["02:00:00:00:00:02".into()],
+    });
+    for (checked, networks) in [(1, 1), (3, 2)] {
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(world.hands.links.checked_ports() - before, checked);
+        assert_eq!(world.hands.links.networks().len(), networks);
+    }
+    reconcilers.shutdown().await;
+}
+
 const OPEN: Duration = Duration::from_secs(2);
 
 /// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each has a disk
