@@ -95,11 +95,8 @@ fn column<T: FromStr>(line: &str, at: usize) -> Option<T> {
 
 /// The number on the line that starts with `key`.
 fn field(text: &str, key: &str) -> Option<u64> {
-    let mut lines = text.lines();
-    column(
-        lines.find(|line| line.split_whitespace().next() == Some(key))?,
-        1,
-    )
+    let mut values = text.lines().filter_map(|line| line.strip_prefix(key));
+    column(values.find(|it| it.starts_with(char::is_whitespace))?, 0)
 }
 
 /// The `some` total of a pressure stall file.
