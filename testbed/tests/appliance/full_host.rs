@@ -8,9 +8,10 @@ use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use api::ids::VolumeId;
 use api::vms::VmPhase;
-use serde_json::{from_value, json};
+use serde_json::{Value, from_value, json};
 use testbed::expect::{eventually, secs};
 use testbed::lab::{Appliance, BOOT, HostBuilder, Lab, lab_test_within};
+use testbed::lqx::Lqx;
 use testbed::verifier::{self, Verifier};
 use testbed::{cluster, nfs};
 
@@ -25,7 +26,7 @@ const BATCH: u64 = 10;
 #[ignore = "starts 100 VMs"]
 fn the_daemon_restarts_under_100_vms() -> Result<()> {
     lab_test_within("100_vms", secs(1200), async |lab| {
-        fill(lab, 100, secs(20)).await
+        fill(lab, 100, secs(10)).await
     })
 }
 
@@ -33,7 +34,7 @@ fn the_daemon_restarts_under_100_vms() -> Result<()> {
 #[ignore = "a measurement"]
 fn figures_of_300_vms() -> Result<()> {
     lab_test_within("300_vms", secs(5400), async |lab| {
-        fill(lab, 300, secs(60)).await
+        fill(lab, 300, secs(30)).await
     })
 }
 
@@ -66,10 +67,12 @@ fn an_nfs_pool_with_50000_files_stays_usable() -> Result<()> {
     })
 }
 
-/// Starts `count` VMs, prints what they cost, and restarts the daemon.
+/// Starts `count` VMs, prints what they cost, and restarts the daemon under 10, 100 and all.
 async fn fill(lab: &mut Lab, count: u64, idle: Duration) -> Result<()> {
     let machines = lab.start_hosts(&[HostBuilder::default().memory_mib(1024 + 50 * count)])?;
     let hosts = cluster::form(lab, machines).await?;
+    let lqx = Lqx::find(lab)?;
+    lqx.login(lab, 0)?;
     let host = lab.appliance()?;
     let api = host.api.clone();
     verifier::upload(host, &hosts[0].name).await?;
@@ -86,10 +89,30 @@ async fn fill(lab: &mut Lab, count: u64, idle: Duration) -> Result<()> {
         }
         let (running, cost) = (first + BATCH, used_since(host, &before, BATCH as f64)?);
         println!("CPU seconds to create and start each VM up to {running}: {cost:.2?}");
-        if running.is_multiple_of(100) {
+        if [100, count].contains(&running) {
+            // The daemon polls a new guest for its agent more often.
+            tokio::time::sleep(idle).await;
             print_idle_load(host, running, idle).await?;
         }
+        if [BATCH, 100, count].contains(&running) {
+            check_tap(host)?;
+            let performance = format!("host performance {}", hosts[0].name);
+            check_policy(host, &lqx.json(&performance)?, "performance", true)?;
+            lqx.json(&format!(
+                "{performance} --power balanced --core-scheduling false"
+            ))?;
+            restart(host, running).await?;
+            check_policy(host, &lqx.json(&performance)?, "balanced", false)?;
+            lqx.json(&format!(
+                "{performance} --power performance --core-scheduling true"
+            ))?;
+            check_overhead(&lqx)?;
+        }
     }
+    Ok(())
+}
+
+fn check_tap(host: &mut Appliance) -> Result<()> {
     let links = host.agent()?.read("/sys/class/net")?;
     let tap = links
         .lines()
@@ -99,15 +122,27 @@ async fn fill(lab: &mut Lab, count: u64, idle: Duration) -> Result<()> {
         tap.context("no tap")?
     );
     ensure!(host.agent()?.read(&setting)?.trim() == "8", "a tap is open");
-    restart(host, count).await?;
+    Ok(())
+}
 
-    let mut policy = api.host_performance_get(hosts[0].id).await?.policy;
-    ensure!(policy == Default::default(), "{policy:?}");
-    for is_on in [false, true] {
-        policy.core_scheduling = is_on;
-        let status = api.host_performance_set(hosts[0].id, &policy).await?;
-        println!("{:?}", status.overhead.context("no overhead")?);
-        ensure!(host.agent()?.read("/run/lqx")?.contains("shared-cores") != is_on);
+/// An emulated CPU has no governor, so the power policy is only stored.
+fn check_policy(host: &mut Appliance, status: &Value, power: &str, isolates: bool) -> Result<()> {
+    let policy = json!({"power": power, "core_scheduling": isolates});
+    ensure!(status["policy"] == policy, "{status}");
+    ensure!(host.agent()?.read("/run/lqx")?.contains("shared-cores") != isolates);
+    Ok(())
+}
+
+fn check_overhead(lqx: &Lqx) -> Result<()> {
+    let output = lqx.call("cluster verify --only hosts --output json")?;
+    let report: Value = serde_json::from_slice(&output.stdout).context("reading the report")?;
+    let mut checks = report["checks"].as_array().into_iter().flatten();
+    let check = checks.find(|it| it["check"] == "overhead");
+    let check = check.with_context(|| format!("no overhead in {report}"))?;
+    println!("the platform's share: {}", check["measurements"]);
+    for share in ["cpu_ppm", "memory_ppm"] {
+        let share = check["measurements"][share].as_u64();
+        ensure!(matches!(share, Some(1..1_000_000)), "{check}");
     }
     Ok(())
 }
@@ -179,13 +214,22 @@ async fn print_idle_load(host: &mut Appliance, vms: u64, period: Duration) -> Re
 
 type CpuSeconds = BTreeMap<&'static str, f64>;
 
-/// The CPU time of the whole host, and the part of it that VM processes used.
+/// The CPU time of the whole host, and the part of it that VM processes used. Both include the
+/// time in which the emulator waited for a CPU, which the emulator's own figure does not.
 fn cpu_seconds(host: &mut Appliance) -> Result<CpuSeconds> {
     let ticks = numbers(host, "/proc/stat", "cpu ")?;
     // user, nice, system, irq and softirq
     let busy: u64 = [0, 1, 2, 5, 6].iter().map(|it| ticks[*it]).sum();
     let vms_us = numbers(host, "/sys/fs/cgroup/lqx/vms/cpu.stat", "usage_usec")?[0];
-    Ok([("host", busy as f64 / 100.0), ("vms", vms_us as f64 / 1e6)].into())
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", host.machine.pid()))?;
+    // utime and stime
+    let emulator = stat.split(' ').skip(13).take(2).flat_map(str::parse::<f64>);
+    Ok([
+        ("emulator", emulator.sum::<f64>() / 100.0),
+        ("host", busy as f64 / 100.0),
+        ("vms", vms_us as f64 / 1e6),
+    ]
+    .into())
 }
 
 fn used_since(host: &mut Appliance, before: &CpuSeconds, divisor: f64) -> Result<CpuSeconds> {
