@@ -60,3 +60,19 @@ fn backups_and_restores_keep_to_the_limits_of_their_target() {
         "only an S3 target",
     );
 }
+
+#[test]
+fn the_backup_of_a_further_vm_surveys_neither_the_index_nor_the_other_backups() {
+    let lab = Lab::start(1);
+    create_web(&lab);
+    lab.ok("vm create db --disk-size 8M");
+    add_target(&lab, PASSPHRASE, 0);
+    lab.ok("backup create web");
+    let cache = files_below(&lab.file("cluster/dev-1/data/backup-cache")).remove(0);
+    let before = fs::read(&cache).unwrap();
+    fs::remove_file(&files_below(&lab.file(REPOSITORY).join("snapshots"))[0]).unwrap();
+    lab.ok("backup create db");
+    assert!(fs::read(&cache).unwrap() == before && alerts(&lab).is_empty());
+    lab.ok("backup create web");
+    assert_eq!(alerts(&lab), ["backup_missing"]);
+}

@@ -66,8 +66,10 @@ impl Backups {
                 volumes: stored.contents.disks.iter().map(|it| it.volume).collect(),
             })
         });
+        // Backups to other targets check each pack that they reuse.
+        let is_site = (self.cluster).read(|it| it.site_of_target(request.target).is_some());
+        let survey = request.full || (is_site && parent.is_none());
         // This can take minutes, during which the guest's writes must not pile up.
-        let survey = request.full || parent.is_none();
         let preparing = session.run(move |repository, progress| {
             repository.extend_object_locks(false, progress)?;
             repository.update_cache(survey, progress)

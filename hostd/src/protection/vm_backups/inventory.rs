@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use api::ids::BackupTargetId;
 use hostd_backup::SnapshotId;
-use hostd_state::backups::BackupChange;
 use hostd_state::backups::inventory::{BackupSighting, Mark};
+use hostd_state::backups::{BackupChange, Job, Work};
 use hostd_state::{Fault, Feature};
 use hostd_sys::background;
 use tracing::warn;
@@ -59,6 +59,18 @@ impl Backups {
             .take_inventory(target, &session, BTreeSet::new())
             .await?)
             .map_or(Ok(()), Err)
+    }
+
+    /// A backup looks only for those of its own VM, or a run would list the target once per VM.
+    pub(super) async fn needs_inventory(&self, job: &Job, open: &Session) -> Result<bool, Fault> {
+        let Some(vm) = job.backs_up() else {
+            return Ok(job.work == Work::Prune);
+        };
+        let own: Vec<SnapshotId> = self.cluster.read(|state| {
+            let own = (state.backups()).filter(|it| (it.vm, it.target) == (vm, job.target));
+            Vec::from_iter(own.filter_map(|it| it.stored.as_ref()?.snapshot.parse().ok()))
+        });
+        (open.run(move |it, _| Ok(own.iter().any(|id| it.snapshot(*id).is_err())))).await
     }
 
     /// Reports what differs from the catalog. Returns why a mark could not be changed, which must

@@ -162,7 +162,7 @@ impl Backups {
         // Retention must not count a backup that is gone.
         if site.is_none()
             && level >= Feature::BackupInventory.level()
-            && matches!(job.work, Work::Backup { .. } | Work::Prune)
+            && self.needs_inventory(job, &session).await?
         {
             self.take_inventory(job.target, &session, BTreeSet::new())
                 .await?;
