@@ -4,6 +4,8 @@
 //! CHAP and persistent reservations that survive a restart. The kernel's NVMe target has ANA, but
 //! no reservations. Each LUN is a sparse file of the lab. The machine runs only `san/init.sh`.
 
+pub mod nfsd;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::net::Ipv4Addr;

@@ -166,6 +166,29 @@ serve() {
     open_portals
 }
 
+# Runs the kernel's NFS server instead of the targets. Its list of clients has a disk of its own, so
+# that a test can freeze the export alone.
+nfsd() {
+    share state /var/target cache=none
+    mkdir -p /srv /var/lib/nfs
+    mount -t ext4 -o noinit_itable $(disk 0) /srv
+    mount -t ext4 $(disk 1) /var/lib/nfs
+    mkdir -p /srv/vms /var/lib/nfs/v4recovery
+    mount -t nfsd nfsd /proc/fs/nfsd
+    ip link set lo up
+    echo -3 >/proc/fs/nfsd/versions
+    echo 32 >/proc/fs/nfsd/threads
+    # These are the answers that rpc.mountd would give. The flags are no_subtree_check and fsid.
+    expiry=$(($(date +%s) + 1000000))
+    for number in $(seq 2 40); do
+        echo nfsd 10.0.2.$number $expiry lab >/proc/net/rpc/auth.unix.ip/channel
+    done
+    echo lab /srv $expiry $((0x2400)) 65534 65534 0 >/proc/net/rpc/nfsd.export/channel
+    echo lab 1 '\x00000000' $expiry /srv >/proc/net/rpc/nfsd.fh/channel
+    ip address add ${PORTALS% *}/24 dev eth0
+    ip link set eth0 up
+}
+
 # Provides the test machine's programs instead of the targets.
 rescue() {
     share usr /usr ro,cache=loose
