@@ -12,6 +12,7 @@ use crate::units::Millis;
 use crate::users::Secret;
 
 pub mod evacuation;
+mod lock_revocation;
 mod paths;
 mod properties;
 pub mod replicated;
@@ -19,6 +20,7 @@ pub mod shared_lun;
 mod update;
 
 pub use evacuation::PoolEvacuation;
+pub use lock_revocation::{LockRevocation, LockRevocationSet, NfsServerKind};
 pub use paths::{HostPaths, PathState, PoolPath};
 pub use properties::{
     Allocation, Fencing, Medium, PoolProperties, Reach, SnapshotMethod, VmStateHome,
@@ -398,4 +400,7 @@ pub struct Pool {
     /// Whether every new or moved volume is encrypted.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub encryption_required: bool,
+    /// Lock revocation of an NFS pool. Absent until a verification has checked the server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lock_revocation: Option<LockRevocation>,
 }

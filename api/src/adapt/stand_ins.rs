@@ -37,6 +37,7 @@ pub(super) fn candidates(schema: &str, unknown: &str) -> impl Iterator<Item = Va
         ("ImportSourceBacking", _) => &["other"],
         ("ImportSourcePower", _) => &["on"],
         ("NetworkPhase" | "PoolPhase" | "TemplatePhase" | "VolumePhase", _) => &["creating"],
+        ("NfsServerKind", _) => &["unknown"],
         ("NicModel", _) => &["e1000e"],
         ("OnCrash", _) => &["stay"],
         ("Os", "linux_legacy") => &["linux"],

@@ -3,7 +3,7 @@
 use api::client::Client;
 use api::ids::PoolId;
 use api::names::{Name, Ref};
-use api::pools::{LunImport, Pool, PoolCreate, PoolKind, PoolUpdate, SharedLun};
+use api::pools::{LockRevocationSet, LunImport, Pool, PoolCreate, PoolKind, PoolUpdate, SharedLun};
 use api::stored_vms::PoolAttach;
 use clap::Subcommand;
 
@@ -119,6 +119,18 @@ pub(super) enum Command {
         /// New policy
         policy: super::encryption::Policy,
     },
+    /// Set whether hosts revoke a failed host's NFS locks, which shortens a failover
+    LockRevocation {
+        /// Pool name or ID
+        pool: Ref,
+        /// New setting; `on` requires that `lqx cluster verify` has passed on the pool
+        #[arg(value_parser = ["on", "off"])]
+        setting: String,
+        /// Confirm that a server of unknown kind ends a client's running writes before it releases
+        /// its locks; otherwise a failover can corrupt disks
+        #[arg(long)]
+        confirm_unknown_server: bool,
+    },
     /// Move all volumes and VM state to another pool, so that the pool can be deleted
     #[command(after_help = "Examples:
   lqx pool evacuate old-nas --to san --dry-run
@@ -186,6 +198,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 details
                     .joined("Further portals", iscsi.portals.iter().flatten())
                     .each("Mutual CHAP user", &iscsi.mutual_user);
+            }
+            if let Some(it) = &pool.lock_revocation {
+                details
+                    .add("Lock revocation", if it.enabled { "on" } else { "off" })
+                    .each("Revocation problem", &it.problem);
             }
             let vm_state = match pool.separate_vm_states {
                 0 => None,
@@ -314,6 +331,18 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Encryption { pool, policy } => {
             client.pool_encryption_set(&pool, &policy.request()).await?;
             policy.print(&format!("pool {pool}"), output)
+        }
+        Command::LockRevocation {
+            pool,
+            setting,
+            confirm_unknown_server,
+        } => {
+            let mut request = LockRevocationSet::default();
+            request.enabled = setting == "on";
+            request.confirm_unknown_server = confirm_unknown_server;
+            let pool = client.pool_lock_revocation_set(&pool, &request).await?;
+            let text = format!("pool {}: lock revocation is {setting}", pool.name);
+            output.object(&pool, text)
         }
         Command::Evacuate(options) => evacuate::run(client, options, output).await,
         Command::Delete { pool, force, wait } => {

@@ -93,6 +93,7 @@ fn every_host_pool_and_network_is_checked_or_skipped_with_a_reason() {
         "skipped boot dev-3",
         "passed boot dev-1 local storage",
         "passed flush dev-2 pool nas",
+        "skipped lock_revocation dev-1 pool nas",
         "passed migration dev-1 dev-2 local storage",
         "passed migration dev-2 dev-1 pool nas",
         "passed guest_clock dev-2 pool nas",

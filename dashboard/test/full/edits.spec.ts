@@ -93,6 +93,11 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await page.goto("/pools");
   await ui.choose("nsa", "Edit");
   await ui.submit("Save", { Name: "nas", Server: "filer.invalid" });
+  await ui.choose("nas", "Lock revocation");
+  await ui.fill({ "Revoke the locks": true });
+  await ui.button("Save", ui.dialog).click();
+  await expect(ui.dialog).toContainText("not verified");
+  await ui.submit("Save", { "Revoke the locks": false });
   await ui.link("nas").click();
   await expect(ui.card("Details")).toContainText("filer.invalid");
   await ui.link("Access").click();

@@ -48,6 +48,7 @@ pub(crate) mod memory_tier;
 mod migration;
 mod moves;
 pub mod networks;
+mod nfs_locks;
 mod obsolete;
 pub mod pools;
 pub(crate) mod resource_pools;
@@ -273,6 +274,8 @@ impl Reconcilers {
         all.drive(keys, changes());
         let locks = lost_locks::watch(agreed.clone(), host, hands.clone(), stopped.clone());
         all.start("lost locks", locks);
+        let revocations = nfs_locks::LockReconciler::new(agreed.clone(), host);
+        all.drive(revocations, changes());
         let pools = reconciler!(on, pools::PoolReconciler[alone, settled]);
         all.drive(pools, changes());
         let space = reconciler!(on, space::SpaceReconciler[measured]);

@@ -71,6 +71,11 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
     if record.snapshots.work.is_some() {
         return Start::NotYet;
     }
+    if state.awaits_lock_revocation(record, record.host) {
+        let cause = "another host is revoking this host's NFS locks";
+        let next = "the VM starts within a minute";
+        return Start::Waits(fault(LOCKED, cause, next));
+    }
     if let Err(refused) = state.unread(record) {
         let next = "the VM starts when cloning finishes";
         return Start::Waits(fault("being_cloned", refused.message, next));

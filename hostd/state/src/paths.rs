@@ -182,6 +182,10 @@ pub mod pools {
         pub use crate::records::pools::{AddedDisk, DiskChange};
         pub use crate::transitions::pools::lvm::{DiskProgress, LvmChange};
     }
+    pub mod nfs_locks {
+        pub use crate::records::pools::nfs_locks::{NfsClient, NfsLocks};
+        pub use crate::transitions::pools::nfs_locks::LockChange;
+    }
     pub mod replicated {
         pub use crate::records::pools::replicated::*;
         pub use crate::transitions::pools::replicated::*;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::client::ClientError;
 use api::migration::VmMigrate;
 use api::names::{Name, Ref};
-use api::pools::{Allocation, Pool};
+use api::pools::{Allocation, NfsServerKind, Pool, PoolKind};
 use api::units::{Bytes, Mib};
 use api::vms::DiskSpec;
 use api::volumes::VolumeCreate;
@@ -39,6 +39,11 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], pools: &[Pool]) {
             run.report.skip(&["boot"], &subject, reason);
             continue;
         }
+        if let Some(pool) = pool.filter(|it| matches!(it.kind, PoolKind::Nfs { .. })) {
+            let subject = Subject::host(&sites[0].host.name).on(&object);
+            let outcome = lock_revocation(run, &sites[0], pool).await;
+            run.report.add("lock_revocation", &subject, outcome);
+        }
         for (index, site) in sites.iter().enumerate().filter(|it| is_usable(it.1)) {
             run.report.advance(number * sites.len() + index, steps);
             let next = (sites.len() > 1).then(|| &sites[(index + 1) % sites.len()]);
@@ -59,6 +64,25 @@ pub(super) async fn check(run: &mut Run<'_>, sites: &[Site], pools: &[Pool]) {
             run.remove(&[name]).await;
         }
     }
+}
+
+/// A server that cannot revoke locks is a failure only for a pool that relies on it.
+async fn lock_revocation(run: &Run<'_>, site: &Site, pool: &Pool) -> Outcome {
+    let problem = match &pool.lock_revocation {
+        Some(it) if it.enabled => Problem::Failed,
+        _ => Problem::Skipped,
+    };
+    let check = async || (run.client.host_lock_revocation_check(site.host.id, pool.id)).await;
+    let found = when_ready(check).await;
+    let found = found.map_err(|error| problem(Problem::from(error).to_string()))?;
+    let server = match (found.problem, found.server) {
+        (Some(cause), _) => return Err(problem(format!("{cause}; the setting is off"))),
+        (None, NfsServerKind::Linux) => "the Linux server",
+        (None, _) => "a server of unknown kind",
+    };
+    let setting = if found.enabled { "on" } else { "off" };
+    let detail = format!("{server} released the lock; the setting is {setting}");
+    Ok(Passed::new(detail))
 }
 
 async fn boot(

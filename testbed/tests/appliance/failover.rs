@@ -3,6 +3,7 @@
 
 mod block;
 mod network_change;
+mod revocation;
 mod trial;
 pub(crate) mod witness;
 mod working_io;

@@ -21,7 +21,10 @@ use crate::pools::evacuation::{PoolEvacuate, PoolEvacuationPlan};
 use crate::pools::replicated::{
     PoolDisksChange, PoolRecover, ReplicationPlan, ReplicationPlanRequest,
 };
-use crate::pools::{HostDisk, LunImport, LunScan, LunScanResult, Pool, PoolCreate, PoolUpdate};
+use crate::pools::{
+    HostDisk, LockRevocation, LockRevocationSet, LunImport, LunScan, LunScanResult, Pool,
+    PoolCreate, PoolUpdate,
+};
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
 use crate::stored_vms::{PoolAttach, StoredVms, VmRegister, VmRegistered};
@@ -234,6 +237,11 @@ endpoints! {
     /// Changes a pool's name, connection settings or aggregate I/O limits. The limits also apply to
     /// running VMs.
     pool_update(pool): pools Patch "/pools/{pool}", [ClusterAdmin on Cluster], AnyHost, Run, Json<PoolUpdate> => 200 Json<Pool>;
+    /// Sets whether hosts revoke a failed host's locks in an NFS pool. Requires a passed check.
+    pool_lock_revocation_set(pool): pools Put "/pools/{pool}/lock-revocation", [ClusterAdmin on Cluster], AnyHost, Run, Json<LockRevocationSet> => 200 Json<Pool>;
+    /// Revokes a scratch client's lock on an NFS pool's server, and stores the result in the pool.
+    /// A cluster verification includes this check.
+    host_lock_revocation_check(host, pool): pools Post "/hosts/{host}/pools/{pool}/lock-revocation-checks", [ClusterOperate on Cluster], NamedHost, Run, NoBody => 200 Json<LockRevocation>;
     /// Sets how much may be provisioned in a pool. `GET /capacity` returns the limit.
     pool_overcommit_set(pool): pools Put "/pools/{pool}/overcommit", [ClusterAdmin on Cluster], AnyHost, Run, Json<OvercommitSet> => 204 NoBody;
     /// Sets how much may be provisioned on a host's local storage. `GET /capacity` returns the limit.

@@ -78,6 +78,8 @@ function PoolDetails({ pool }: { pool: Pool }) {
           "Data pool": ceph?.data_pool,
           Namespace: ceph?.namespace,
           "Volume encryption": pool.encryption_required && "Required",
+          "Lock revocation": "nfs" in kind && enabledLabel(pool.lock_revocation?.enabled),
+          "Revocation problem": pool.lock_revocation?.problem,
           "Traffic encryption": ceph && enabledLabel(ceph.encrypt),
           "Memory per disk": replicated?.disk_memory_mib && formatMib(replicated.disk_memory_mib),
           "Rebuild delay":

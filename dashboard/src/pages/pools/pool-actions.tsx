@@ -6,6 +6,7 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
 import { encryptionPolicyAction } from "~/forms/encryption-policy";
 import { IoLimitsForm } from "~/forms/io-limits";
+import { lockRevocationAction } from "~/forms/lock-revocation";
 import { overcommitAction } from "~/forms/overcommit";
 import { addLunsAction } from "~/forms/pool-add-luns";
 import { PoolEditForm } from "~/forms/pool-edit";
@@ -71,6 +72,7 @@ export function poolActions(pool: Pool): Action[] {
       ),
     },
     encryptionPolicyAction("pool", pool),
+    ...("nfs" in kind ? [lockRevocationAction(pool)] : []),
     evacuatePoolAction(pool),
     surveyAction(pool),
     ...("lvm_thin" in kind || "iscsi" in kind ? [] : [registerVmAction(pool)]),

@@ -5,19 +5,25 @@ use std::time::Duration;
 use api::ids::{PoolDiskId, PoolId, TaskId, VolumeId};
 use api::pools::evacuation::PoolEvacuate;
 use api::pools::replicated::{DiskChoice, PoolDisksChange};
-use api::pools::{LunImport, LunScan, LunScanResult, PoolCreate, PoolKind, PoolUpdate};
+use api::pools::{
+    LockRevocationSet, LunImport, LunScan, LunScanResult, PoolCreate, PoolKind, PoolUpdate,
+};
 use api::{ApiError, ErrorCode};
 use hostd_state::edits::Edit;
 use hostd_state::pools::datastore::{DatastoreChange, scan_settings};
 use hostd_state::pools::evacuation::EvacuationChange;
 use hostd_state::pools::lvm::{AddedDisk, DiskChange, LvmChange};
+use hostd_state::pools::nfs_locks::LockChange;
 use hostd_state::pools::replicated::ReplicationChange;
 use hostd_state::{Command, State};
+use hostd_sys::report::chain;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::{internal, not_found};
+use crate::storage::nfs::revocation::{self, RequestError};
 
 const SCAN_LIMIT: Duration = Duration::from_secs(28);
+const LOCK_CHECK_LIMIT: Duration = Duration::from_secs(20);
 
 pub(super) async fn pool_list(call: Call) -> Result<Reply, ApiError> {
     call.list(|state| state.pools().map(|p| state.pool_view(p)).collect())
@@ -160,6 +166,43 @@ pub(super) async fn pool_evacuation_plan(call: Call) -> Result<Reply, ApiError> 
     let plan = hostd_sys::tasks::spawn_blocking(simulate).await;
     let plan = plan.map_err(|error| internal("the evacuation could not be planned", &error))?;
     Reply::json(&plan?, revision)
+}
+
+pub(super) async fn pool_lock_revocation_set(call: Call) -> Result<Reply, ApiError> {
+    let spec: LockRevocationSet = call.body()?;
+    let (id, name) = call.target("pool", |state, it| Some(state.pool_ref(it)?.id.0))?;
+    let (pool, enabled, confirmed) = (PoolId(id), spec.enabled, spec.confirm_unknown_server);
+    let audited = format!("{name} enabled={enabled} confirm_unknown_server={confirmed}");
+    let command = LockChange::Set(spec).command(pool);
+    let (revision, _) = call.propose(&audited, command).await?;
+    let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
+    Reply::json(&now, revision)
+}
+
+pub(super) async fn host_lock_revocation_check(call: Call) -> Result<Reply, ApiError> {
+    super::hosts::here(&call)?;
+    let (id, name) = call.target("pool", |state, it| Some(state.pool_ref(it)?.id.0))?;
+    let pool = PoolId(id);
+    let kind = call.now("pool", |state| Some(state.pool(pool)?.kind.clone()))?;
+    let client = revocation::mounted_client(call.context.host()?, pool);
+    let (PoolKind::Nfs { export, .. }, Some(client)) = (kind, client) else {
+        let message = "the host has not mounted the pool over NFS";
+        let hint = "check the pool's type and condition";
+        return Err(ApiError::new(ErrorCode::WrongPhase, message, hint));
+    };
+    let failed = |error: RequestError| {
+        let hint = "check the server; after a restart, wait for the end of its grace period";
+        ApiError::new(ErrorCode::NotReady, chain(&error), hint)
+    };
+    let deadline = tokio::time::Instant::now() + LOCK_CHECK_LIMIT;
+    let server = revocation::identify(&client, deadline).await;
+    let server = server.map_err(failed)?;
+    let problem = revocation::check(&client, &export, deadline).await;
+    let problem = problem.map_err(failed)?.map(str::to_owned);
+    let command = LockChange::Checked { server, problem }.command(pool);
+    let (revision, _) = call.propose(&name, command).await?;
+    let locks = call.now("pool", |state| state.pool(pool)?.nfs_locks.clone())?;
+    Reply::json(&locks.status, revision)
 }
 
 pub(super) async fn pool_delete(call: Call) -> Result<Reply, ApiError> {

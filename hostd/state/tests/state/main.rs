@@ -48,6 +48,7 @@ mod migration;
 mod moves;
 mod names;
 mod networks;
+mod nfs_locks;
 mod old_snapshots;
 mod on_demand;
 mod order;

@@ -6,6 +6,9 @@
 //!
 //! A server knows a client by a name. Two hosts with one name would end each other's locks, so each says its id.
 
+pub mod revocation;
+mod session;
+
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};

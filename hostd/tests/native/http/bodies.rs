@@ -140,6 +140,7 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
         ("pool_lun_import", json!({"lun": 1, "name": "lun"})),
         ("host_lun_scan", json!({})),
         ("pool_update", json!({"limits": {}})),
+        ("pool_lock_revocation_set", json!({"enabled": false})),
         ("pool_overcommit_set", json!({"percent": 200})),
         ("host_overcommit_set", json!({"percent": 200})),
         (

@@ -1,5 +1,6 @@
 //! A writing VM on three hosts, and the checks around a fault of its host.
 
+use std::cell::RefCell;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,6 +18,7 @@ use testbed::guest::start_in_time;
 use testbed::lab::{Appliance, BOOT, Lab};
 use testbed::lqx::Lqx;
 use testbed::nfs;
+use testbed::san::nfsd::LinuxNfs;
 use testbed::verifier::{self, Journal, Verifier};
 
 use crate::steps::remove_vm;
@@ -31,6 +33,8 @@ pub const JOURNAL_DISK: u64 = 1;
 #[derive(Clone, Copy)]
 pub enum Storage<'a> {
     Nfs,
+    /// Its pool must exist.
+    LinuxNfs(&'a RefCell<LinuxNfs>),
     Ceph(&'a BlockServer),
     Iscsi(&'a BlockServer),
 }
@@ -39,6 +43,7 @@ impl Storage<'_> {
     pub fn pool(self) -> &'static str {
         match self {
             Self::Nfs => "nas",
+            Self::LinuxNfs(_) => "linux",
             Self::Ceph(_) => "rbd",
             Self::Iscsi(_) => "san",
         }
@@ -202,7 +207,7 @@ impl<'a> Trial<'a> {
     }
 
     /// Waits until the cluster is healthy and the VM's old host has ended its process.
-    async fn has_released(&mut self, old: usize) -> Result<()> {
+    pub async fn has_released(&mut self, old: usize) -> Result<()> {
         self.is_healthy().await?;
         let old = host(self.lab, old)?;
         eventually("the old VM process is gone", secs(120), async || {
@@ -287,6 +292,12 @@ impl<'a> Trial<'a> {
     }
 
     fn file(&mut self) -> Result<PathBuf> {
+        if let Storage::LinuxNfs(server) = self.storage {
+            let copies = server
+                .borrow_mut()
+                .fetch(&format!("volumes/{}.*", self.volume))?;
+            return Ok(copies.join(format!("{}.raw", self.volume)));
+        }
         let export = self.lab.nfs_server()?.export();
         Ok(export.join(format!("volumes/{}.raw", self.volume)))
     }
@@ -294,7 +305,7 @@ impl<'a> Trial<'a> {
     /// The contents of the journal's disk, without help from the hosts.
     fn read_from_server(&mut self) -> Result<Vec<u8>> {
         match self.storage {
-            Storage::Nfs => read_chain(&self.file()?),
+            Storage::Nfs | Storage::LinuxNfs(_) => read_chain(&self.file()?),
             Storage::Ceph(server) => {
                 let image = format!("$(rbd ls vms | grep {})", self.volume);
                 server.run(&format!("rbd export vms/{image} -"))

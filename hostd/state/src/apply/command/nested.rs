@@ -11,6 +11,7 @@ use crate::transitions::edits::Edit;
 use crate::transitions::memory_tier::TierChange;
 use crate::transitions::pools::datastore::DatastoreChange;
 use crate::transitions::pools::lvm::LvmChange;
+use crate::transitions::pools::nfs_locks::LockChange;
 use crate::transitions::vms::apply::Request;
 
 impl From<VerificationChange> for Command {
@@ -53,6 +54,16 @@ impl LvmChange {
         let change = Box::new(self);
         Command::Storage {
             change: StorageChange::Lvm { pool, change },
+        }
+    }
+}
+
+impl LockChange {
+    /// The command that applies this change to a pool.
+    pub fn command(self, pool: PoolId) -> Command {
+        let change = Box::new(self);
+        Command::Storage {
+            change: StorageChange::NfsLocks { pool, change },
         }
     }
 }

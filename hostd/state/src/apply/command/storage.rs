@@ -77,6 +77,13 @@ pub enum StorageChange {
         /// The change.
         change: Box<pool_evacuation::EvacuationChange>,
     },
+    /// Changes the lock revocation of an NFS pool, or reports on it.
+    NfsLocks {
+        /// The pool.
+        pool: PoolId,
+        /// The change.
+        change: Box<pools::nfs_locks::LockChange>,
+    },
     /// A host reports a change of its paths to a pool's storage.
     Paths {
         /// The pool.
@@ -131,6 +138,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
         StorageChange::Lvm { pool, change } => pools::lvm::apply(step, *pool, change),
         StorageChange::Datastore { pool, change } => pools::datastore::apply(step, *pool, change),
         StorageChange::Evacuation { pool, change } => pool_evacuation::apply(step, *pool, change),
+        StorageChange::NfsLocks { pool, change } => pools::nfs_locks::apply(step, *pool, change),
         StorageChange::Paths { pool, paths } => space::paths_observed(step, *pool, paths),
         StorageChange::Copy {
             volume,

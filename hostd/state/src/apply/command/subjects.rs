@@ -215,6 +215,7 @@ fn of_storage(change: &StorageChange) -> Vec<Subject> {
         | StorageChange::Lvm { .. }
         | StorageChange::Datastore { .. }
         | StorageChange::Evacuation { .. }
+        | StorageChange::NfsLocks { .. }
         | StorageChange::Paths { .. }
         | StorageChange::Refresh(_) => vec![],
     }

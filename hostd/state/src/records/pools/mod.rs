@@ -1,6 +1,7 @@
 //! Storage pools: their kinds, LUNs and disks, and their status on each host.
 
 pub mod datastore;
+pub mod nfs_locks;
 pub mod replicated;
 
 use std::collections::BTreeMap;
@@ -68,6 +69,9 @@ pub struct PoolRecord {
     /// The evacuation in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evacuation: Option<Box<Evacuation>>,
+    /// The lock revocation of an NFS pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nfs_locks: Option<Box<nfs_locks::NfsLocks>>,
 }
 
 impl PoolRecord {

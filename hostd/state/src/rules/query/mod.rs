@@ -205,6 +205,7 @@ impl State {
             revision: pool.revision,
             limits: pool.limits,
             encryption_required: self.encryption.required_pools.contains(&pool.id),
+            lock_revocation: pool.nfs_locks.as_ref().map(|it| it.status.clone()),
         }
     }
 

@@ -106,6 +106,10 @@ impl State {
 
     /// The host has the shared pools that the VM's volumes are in.
     pub(crate) fn reaches_pools(&self, vm: &VmRecord, host: &HostRecord) -> Result<(), Refused> {
+        if vm.host != host.id && self.awaits_lock_revocation(vm, host.id) {
+            let message = format!("the NFS locks of host `{}` are being revoked", host.name);
+            return Err(Refused::transient(message));
+        }
         let volumes = vm.disks.iter().filter_map(|disk| self.volume(disk.volume));
         let pools = volumes
             .map(|volume| volume.pool)

@@ -13,6 +13,7 @@ pub(crate) mod block;
 pub mod datastore;
 pub(crate) mod luns;
 pub mod lvm;
+pub mod nfs_locks;
 pub mod replicated;
 pub(crate) mod update;
 
@@ -50,6 +51,7 @@ impl PoolRecord {
             replication: None,
             disk_change: None,
             evacuation: None,
+            nfs_locks: None,
             paths: Vec::new(),
             phase: PoolPhase::Creating,
             founded: false,

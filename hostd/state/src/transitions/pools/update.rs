@@ -82,6 +82,10 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
     if let Some(PoolKind::SharedLun(settings)) = &update.kind {
         datastore::settings::update(step.state, &mut pool, settings)?;
     } else if let Some(kind) = &update.kind {
+        if let Some(locks) = pool.nfs_locks.as_mut().filter(|_| pool.kind != *kind) {
+            locks.status.enabled = false;
+            locks.status.problem = Some("the address has changed since the check".to_owned());
+        }
         pool.kind = reconnected(step.state, &pool, kind.clone())?;
     }
     step.put_pool(pool);
