@@ -1,7 +1,7 @@
 //! One VM with a sparse 10 TiB disk, and one with nearly all the memory of a large host.
 //!
-//! An operation that read the whole disk would take days here. The file system of the lab's NFS
-//! export must have a size of 210 GiB for the overcommit limit, but needs almost no free space.
+//! An operation that read the whole disk would take days here. The pool is on Linux's NFS server,
+//! because hosts mount the lab's Ganesha with NFS 4.1, which cannot report holes.
 
 use std::ops::Range;
 
@@ -13,8 +13,9 @@ use serde_json::{from_value, json};
 use testbed::expect::{eventually, secs};
 use testbed::guest::start_in_time;
 use testbed::lab::{BOOT, HostBuilder, Lab, lab_test_within};
+use testbed::san::nfsd::LinuxNfs;
 use testbed::verifier::{self, MIB, Verifier};
-use testbed::{cluster, nfs};
+use testbed::{cluster, media, nfs};
 
 use crate::backup::{add_nfs_target, back_up};
 use crate::migration::lvm;
@@ -40,13 +41,25 @@ fn a_10_tib_disk_survives_encryption_migration_a_move_a_snapshot_and_a_backup() 
 
 async fn large_disk(lab: &mut Lab) -> Result<()> {
     let (progress, export) = (Progress::new(lab)?, lab.nfs_server()?.export());
-    let machines = lvm::machines(lab, &[1, 1])?;
+    // LVM reports a volume's usage in steps of 0.01 %, so a copy needs 1 GiB of free space.
+    let disks = ["lvm-0.raw", "lvm-1.raw"].map(|name| (1, lab.file(name)));
+    for (_, disk) in &disks {
+        media::blank(disk, 4 << 30)?;
+    }
+    let machines = lab.machines_with_cpus(&disks)?;
     let hosts = cluster::form(lab, machines).await?;
+    progress.say("the cluster is formed");
     lab.pause_consoles()?;
     let host = Host::first_of(lab, &hosts[0].name, export.clone()).await?;
     let (api, thin) = (&host.api, lvm::pool_name(&hosts[0]));
     lvm::make_pools(api, &hosts).await?;
-    nfs::make_pool(api, "nas").await?;
+    // The overcommit limit needs 210 GiB for the disk and its snapshot.
+    let _server = LinuxNfs::start(lab, 256 << 10)?;
+    let pool = from_value(json!({"name": "nas", "kind": LinuxNfs::pool_kind()}))?;
+    api.task_wait(api.pool_create(&pool).await?.task, BOOT)
+        .await?;
+    ensure!(!nfs::is_version_4_1(lab.appliance()?)?);
+    progress.say("the pools are ready");
     // A new cluster has yet to raise its level.
     let create_key = async || Ok(Some(api.cluster_key_create().await?));
     eventually("a cluster key is created", BOOT, create_key).await?;
@@ -81,7 +94,7 @@ async fn large_disk(lab: &mut Lab) -> Result<()> {
     // The migration's clean-up can delay the move.
     let request = from_value(json!({"pool": "nas"}))?;
     let begin = async || Ok(Some(api.volume_move("data", &request).await?.task));
-    api.task_wait(eventually("the move starts", BOOT, begin).await?, BOOT)
+    api.task_wait(eventually("the move starts", secs(120), begin).await?, BOOT)
         .await?;
     check("the move").await?;
     host.ok("vm snapshot create web first")?;
@@ -125,7 +138,7 @@ async fn checked(api: &Client, vm: &str, marks: u64) -> Result<Verifier> {
 async fn migrate(api: &Client, to: &Name) -> Result<()> {
     let request = from_value(json!({"to": to}))?;
     let begin = async || Ok(Some(api.vm_migrate("web", &request).await?.task));
-    let task = eventually("the migration starts", BOOT, begin).await?;
+    let task = eventually("the migration starts", secs(120), begin).await?;
     api.task_wait(task, BOOT).await?;
     Ok(())
 }
