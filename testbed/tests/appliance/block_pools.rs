@@ -17,6 +17,7 @@ use testbed::verifier::{MIB, Verifier, stamp};
 use crate::pool_contract::{Host, check, delete_vm_and_volumes, expect};
 
 mod blocked_scan;
+mod thin_copies;
 
 /// The last sectors of a volume of 256 MiB.
 const FAR_END: Range<u64> = 256 * MIB - 8..256 * MIB;
