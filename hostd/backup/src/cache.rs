@@ -127,7 +127,7 @@ impl Repository {
     pub(crate) fn sound_blobs(&self, progress: &Progress) -> Result<SoundBlobs<'_>> {
         let (cache, index) = if let Some((cache, new_files)) = self.valid_cache(AGE_MAX)? {
             let mut index = Index::load_files(self, &new_files, progress)?;
-            for pack in &mut index.packs {
+            for pack in index.packs.iter_mut() {
                 pack.is_sound = !cache.header.markers.contains(&pack.id);
             }
             (Some(cache), index)
@@ -428,7 +428,7 @@ fn write(path: &Path, header: &Header, index: &Index) -> io::Result<()> {
     let (mut file, json) = (BufWriter::new(File::create_new(path)?), to_json(header));
     file.write_all(&(json.len() as u64).to_le_bytes())?;
     file.write_all(&json)?;
-    for pack in &index.packs {
+    for pack in index.packs.iter() {
         file.write_all(&pack.id.bytes())?;
         file.write_all(&pack.stored_bytes.unwrap_or(0).to_le_bytes())?;
         file.write_all(&pack.index_file.bytes())?;

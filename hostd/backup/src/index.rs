@@ -1,7 +1,8 @@
-//! The index, which maps each blob to its places in pack files. Takes 52 bytes of memory per blob.
+//! The index, which maps each blob to its places in pack files. Takes 52 bytes per blob.
 
 use std::collections::HashMap;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 
@@ -12,6 +13,7 @@ use crate::error::tolerate_damage;
 use crate::id::Id;
 use crate::pack::{PACK_OVERHEAD_BYTES, header_entry_bytes};
 use crate::store::Kind;
+use crate::table::Table;
 use crate::workers::{for_each_on, locked, unlocked};
 use crate::{Error, Progress, Repository, Result};
 
@@ -65,6 +67,7 @@ pub(crate) struct Entry {
     pub(crate) pack: u32,
 }
 
+#[derive(Clone, Copy)]
 pub(crate) struct Pack {
     pub(crate) id: Id,
     /// An index file that describes the pack.
@@ -76,11 +79,10 @@ pub(crate) struct Pack {
     pub(crate) received: Option<Timestamp>,
 }
 
-#[derive(Default)]
 pub(crate) struct Index {
     /// Sorted by blob. A blob may have several copies.
-    pub(crate) entries: Vec<Entry>,
-    pub(crate) packs: Vec<Pack>,
+    pub(crate) entries: Table<Entry>,
+    pub(crate) packs: Table<Pack>,
     pub(crate) files: Vec<Id>,
     /// Blobs that only these index files describe count as missing.
     pub(crate) damaged_files: Vec<Id>,
@@ -90,6 +92,17 @@ pub(crate) struct Index {
 }
 
 impl Index {
+    fn new(directory: Option<PathBuf>) -> Self {
+        Self {
+            entries: Table::new(directory.clone(), 1),
+            packs: Table::new(directory, 1),
+            files: Vec::new(),
+            damaged_files: Vec::new(),
+            pack_positions: HashMap::new(),
+            partial_packs: HashMap::new(),
+        }
+    }
+
     pub(crate) fn load(repository: &Repository, progress: &Progress) -> Result<Self> {
         let files = repository.store.list(Kind::Index)?;
         let files = Vec::from_iter(files.into_iter().map(|it| it.0));
@@ -102,7 +115,7 @@ impl Index {
         files: &[Id],
         progress: &Progress,
     ) -> Result<Self> {
-        let index = Mutex::new(Self::default());
+        let index = Mutex::new(Self::new(repository.cache.clone()));
         for_each_on(repository.requests_max.min(16), files, |id| {
             progress.check()?;
             match tolerate_damage(repository.load(Kind::Index, id))? {
@@ -124,7 +137,10 @@ impl Index {
     pub(crate) fn sort(&mut self) {
         let order = |it: &Entry| (it.blob.id, it.blob.kind, it.pack, it.blob.offset);
         self.entries.sort_unstable_by_key(order);
-        self.entries.dedup();
+        if self.entries.windows(2).any(|it| it[0] == it[1]) {
+            let mut previous = None;
+            self.entries.retain(|it| previous.replace(*it) != Some(*it));
+        }
     }
 
     /// Adds one blob of a pack with this ID and size. Lookups then require [`Self::sort`].
@@ -142,7 +158,7 @@ impl Index {
             blobs,
             received: None,
         }];
-        let mut index = Self::default();
+        let mut index = Self::new(None);
         index.add(Id::default(), IndexFile { packs })?;
         Ok(index)
     }
@@ -160,8 +176,9 @@ impl Index {
                 return Err(Error::Unsupported(reason));
             }
             let pack = self.add_pack(id, index_file, received);
-            self.entries
-                .extend(blobs.into_iter().map(|blob| Entry { blob, pack }));
+            for blob in blobs {
+                self.entries.push(Entry { blob, pack });
+            }
         }
         Ok(())
     }
@@ -182,7 +199,7 @@ impl Index {
     /// The size that each pack should have.
     pub(crate) fn expected_bytes(&self) -> Vec<u64> {
         let mut expected_bytes = vec![PACK_OVERHEAD_BYTES; self.packs.len()];
-        for Entry { blob, pack } in &self.entries {
+        for Entry { blob, pack } in self.entries.iter() {
             expected_bytes[*pack as usize] += u64::from(blob.length) + header_entry_bytes(blob);
         }
         for (pack, size) in &self.partial_packs {
@@ -220,7 +237,6 @@ impl Index {
         }
         let mut needed = needed.into_iter();
         (self.entries).retain(|it| needed.next() == Some(true) || it.blob.kind == BlobKind::Tree);
-        self.entries.shrink_to_fit();
     }
 
     /// A cleared flag for each entry.

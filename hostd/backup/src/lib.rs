@@ -30,6 +30,7 @@ mod lock;
 mod pack;
 mod snapshot;
 mod store;
+mod table;
 mod tree;
 
 pub mod nbd;

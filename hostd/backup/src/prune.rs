@@ -85,7 +85,7 @@ impl Repository {
             progress,
         };
         let used = prune.used_entries()?;
-        let kept = prune.kept_entries(&used)?;
+        let mut kept = prune.kept_entries(&used)?;
         let resumable = prune.resumable_packs(cutoff, used)?;
         let mut used_bytes = vec![None::<u64>; index.packs.len()];
         for entry in &kept {
@@ -105,6 +105,8 @@ impl Repository {
                 Some(_) => !pack.is_sound && wasteful.insert(pack.id),
             };
         }
+        kept.retain(|entry| wasteful.contains(&index.pack(entry).id));
+        kept.shrink_to_fit();
 
         lock.check()?;
         self.store.remove_partial_files()?;
@@ -255,7 +257,6 @@ impl<'a> Prune<'a> {
     /// Copies the kept blobs out of `packs`. Returns the packs that are now redundant, and the
     /// size of the new ones.
     fn repack(&self, mut kept: Vec<&Entry>, packs: HashSet<Id>) -> Result<(HashSet<Id>, u64)> {
-        kept.retain(|entry| packs.contains(&self.index.pack(entry).id));
         kept.sort_unstable_by_key(|entry| (entry.pack, entry.blob.offset));
         self.progress
             .add_total(kept.iter().map(|it| u64::from(it.blob.length)).sum());

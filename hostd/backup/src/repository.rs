@@ -149,6 +149,7 @@ impl Repository {
     }
 
     /// Lets backups use the cache that [`Self::update_cache`] keeps in a local directory.
+    /// Large indexes are mapped from temporary files there.
     pub fn with_cache(self, directory: PathBuf) -> Self {
         let cache = Some(directory);
         Self { cache, ..self }

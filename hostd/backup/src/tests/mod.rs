@@ -5,6 +5,7 @@ mod cloud;
 mod deltas;
 mod faults;
 mod figures;
+mod large_index;
 mod locks;
 mod object_lock;
 mod replication;
