@@ -1,6 +1,7 @@
 import { expect, test } from "../support/fixtures";
 
-test.use({ clusterFlags: "--vms=0 --hosts=3" });
+// No other file has these flags, so the cluster has no other volumes.
+test.use({ clusterFlags: "--vms 0 --hosts 3" });
 
 test("a verification is cancelled, repeated and shown as text", async ({ page, ui, api }) => {
   test.slow();
