@@ -22,14 +22,14 @@ use crate::terminal::{confirm, wrapped_code};
 const EXAMPLES: &str = "At the recovery site, which prints a code:
   lqx site pair main
 
-Then at the protected site:
+Then at the primary site:
   lqx site pair dr --code CODE --tag prod";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the other sites
     List,
-    /// Show a site and its protection rules
+    /// Show a site and its replication rules
     Show {
         /// Site name or ID
         site: Ref,
@@ -108,7 +108,7 @@ pub(super) enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Let protected VMs start although the other site is unreachable
+    /// Let replicated VMs start although the other site is unreachable
     ///
     /// First make sure that the other site has not failed them over.
     AllowStart(Override),
@@ -245,7 +245,7 @@ async fn pair(client: &Client, options: Pair, output: Output) -> Result<(), Fail
         (true, Some(_)) => Some(protection.rule(client).await?),
         (true, None) => {
             return Err(Failure::Usage(
-                "protecting VMs requires --code; run `lqx site pair NAME` at the other site first"
+                "replicating VMs requires --code; run `lqx site pair NAME` at the other site first"
                     .to_owned(),
             ));
         }
@@ -321,7 +321,10 @@ fn details(site: &Site, names: &Names) -> Details {
         .each("Quota", site.quota.map(size::mib))
         .add("Retention lock", format!("{} h", site.lock_hours))
         .each("Bandwidth", bandwidth.map(|mib| format!("{mib} MiB/s")))
-        .each("Protects", rules.map(|it| protection::describe(it, names)))
+        .each(
+            "Replicates",
+            rules.map(|it| protection::describe(it, names)),
+        )
         .add("Created", time(site.created_at));
     details
 }

@@ -1,4 +1,4 @@
-//! `lqx site protect` and `unprotect`, which edit a site's protection rules.
+//! `lqx site protect` and `unprotect`, which edit a site's replication rules.
 
 use api::client::Client;
 use api::names::{Name, Ref};
@@ -122,7 +122,7 @@ impl Protection {
         }
         let names = joined(protected.iter().map(|replica| &replica.name));
         let text = if protected.is_empty() {
-            "rule saved, but it protects no VM yet".to_owned()
+            "rule saved, but it selects no VM yet".to_owned()
         } else if self.wait.no_wait {
             format!("replicating {names} in the background; see `lqx site status`")
         } else {
@@ -131,7 +131,7 @@ impl Protection {
                 it.point_at.is_some()
             })
             .await?;
-            format!("protected at site {}: {names}", site.name)
+            format!("replicated to site {}: {names}", site.name)
         };
         Ok((site, text))
     }
@@ -150,7 +150,7 @@ pub(super) async fn unprotect(
     let names_a_source = (ended.iter()).any(|it| removed.vms.contains(&Ref::Id(it.vm.0)));
     if rules == site.rules && !names_a_source {
         return Err(Failure::Ended(format!(
-            "no protection rule of site `{}` has that VM, tag or project; see `lqx site show`",
+            "no replication rule of site `{}` has that VM, tag or project; see `lqx site show`",
             site.name
         )));
     }

@@ -301,7 +301,7 @@ fn problem(replica: &Replica) -> Option<&str> {
         (ReplicaRole::Standby, Some(ReplicaRole::Recovered)) => {
             Some("waiting for `lqx site reprotect` at the other site")
         }
-        (ReplicaRole::Standby, None) => Some("the other site no longer protects this VM"),
+        (ReplicaRole::Standby, None) => Some("the other site no longer replicates this VM"),
         _ => None,
     }
 }
