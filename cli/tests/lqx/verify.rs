@@ -76,7 +76,7 @@ fn every_host_pool_and_network_is_checked_or_skipped_with_a_reason() {
     lab.ok("network create dev --subnet 10.78.0.0/24");
     lab.ok("host maintenance on dev-3");
 
-    lab.ok("host performance dev-2 --core-scheduling false");
+    lab.ok("host performance dev-2 --core-scheduling no");
     let policy = |host: &str| lab.json(&format!("host performance {host}"))["policy"].clone();
     assert_eq!(
         policy("dev-2"),

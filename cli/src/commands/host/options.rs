@@ -48,7 +48,7 @@ pub(crate) struct Performance {
     #[arg(long, value_name = "POLICY")]
     power: Option<Power>,
     /// Whether VMs that start from now on never share the threads of one core
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "yes|no", value_parser = crate::args::yes_or_no)]
     core_scheduling: Option<bool>,
 }
 
