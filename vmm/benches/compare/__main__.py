@@ -68,18 +68,22 @@ def parse_arguments() -> argparse.Namespace:
         help=f"a VMM to measure; the kinds are {', '.join(KINDS)}",
     )
     parser.add_argument("--suites", type=parse_suites, help=f"any of {','.join(SUITES)}")
-    parser.add_argument("--runs", type=int, help="of each workload [5; migrations: 10]")
+    parser.add_argument("--runs", type=int, help="of each workload [5; timed migrations: 10]")
     parser.add_argument("--minutes", type=float, help="skip migration runs that would end later")
     parser.add_argument("--seconds", type=float, help="of each disk and network workload [1]")
     parser.add_argument("--downtime-ms", type=int, default=100, help="the migrations' target")
+    parser.add_argument("--idle", action="store_true", help="migrate only an idle guest")
     parser.add_argument(
         "--counted",
         action="store_true",
         help="emulate a CPU that runs one instruction per nanosecond, whatever this machine's "
-        "load; for boot and memory, because guests that take many interrupts can crash on it",
+        "load; suites other than boot and memory need the QEMU of `make qemu`",
     )
     parser.add_argument("--output", type=Path, default=REPOSITORY / "target/bench")
     parser.add_argument("--verbose", action="store_true", help="print what the VMMs report")
+    parser.add_argument(
+        "--profile", action="store_true", help="record each workload with perf, in OUTPUT/profiles"
+    )
     arguments = parser.parse_args()
     if arguments.runs is not None and arguments.runs < 1:
         parser.error("--runs must be at least 1")
@@ -179,18 +183,21 @@ def measure(arguments: argparse.Namespace, suites: list[str]) -> tuple[str, Any]
     """Boots a host for these suites. Returns the report and the results."""
     migrates = "migration" in suites
     mode, cpu = accelerator(arguments.counted)
+    # A timed emulated host spends almost 4 ms on each request. Beside two daemons, even 40
+    # requests per second would leave it no time for the copy.
+    periods_ms = (2, 2) if arguments.counted else (5, 5) if "kvm" in cpu else (25, 100)
     job = Job(
         vmms=dict(arguments.vmms),
         suites=suites,
-        runs=arguments.runs or (RANKED_RUNS_MIN if migrates else 5),
+        runs=arguments.runs or (RANKED_RUNS_MIN if migrates and not arguments.counted else 5),
         minutes=arguments.minutes,
         seconds=arguments.seconds or (0.1 if arguments.counted else 1.0),
         downtime_ms=arguments.downtime_ms,
-        # An emulated host spends almost 4 ms of its only CPU on each request.
-        ping_ms=5 if "kvm" in cpu else 25,
-        # Beside two daemons, that rate would leave a slow emulated CPU no time for the copy.
-        encrypted_ping_ms=5 if "kvm" in cpu else 100,
+        dirty_rates=[0] if arguments.idle else [0, 4000],
+        ping_ms=periods_ms[0],
+        encrypted_ping_ms=periods_ms[1],
         verbose=arguments.verbose,
+        profile=arguments.profile,
     )
     # The QEMU of `make qemu` loses no interrupts when it emulates AMD-V.
     patched = [] if "kvm" in cpu else sorted(USER_CACHE.glob("qemu/*/qemu-system-x86_64"))
@@ -204,6 +211,9 @@ def measure(arguments: argparse.Namespace, suites: list[str]) -> tuple[str, Any]
     with tempfile.TemporaryDirectory(prefix="bench-vmm-") as directory:
         shared = Path(directory)
         subprocess.run([qemu, *cpu, *prepare(shared, job)], stdin=subprocess.DEVNULL, check=True)
+        if (shared / "profiles").is_dir():
+            profiles = arguments.output / "profiles" / suites[0]
+            shutil.copytree(shared / "profiles", profiles, dirs_exist_ok=True)
         if not (shared / "results.json").is_file():
             raise BenchError("the suites did not finish; the host's output above has the cause")
         results = json.loads((shared / "results.json").read_text())

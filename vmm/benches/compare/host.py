@@ -81,6 +81,13 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
         time.sleep(0.2)
 
 
+def real_seconds() -> float:
+    """The job's age on the real machine. A counted host's own clock skips idle time."""
+    clock = SHARED / "clock"
+    clock.write_text("\n")
+    return clock.stat().st_mtime - (SHARED / "job.json").stat().st_mtime
+
+
 def counters() -> dict[str, int]:
     """Totals for all VMs and processes."""
     kvm = Path("/sys/kernel/debug/kvm")

@@ -23,10 +23,13 @@ class Job:
     # The duration of each disk and network workload.
     seconds: float
     downtime_ms: int
+    # The pages per second that the guest writes in each migration workload.
+    dirty_rates: list[int]
     # The interval of the client's requests during a migration.
     ping_ms: int
     encrypted_ping_ms: int
     verbose: bool
+    profile: bool
 
     def encrypts(self, name: str) -> bool:
         return self.vmms[name][0] in ("daemons", "qemu-tls")

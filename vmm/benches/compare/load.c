@@ -339,14 +339,14 @@ static int measure_gap(double period_ms)
 	int fd = guest_socket(SOCK_DGRAM, PING_PORT, false);
 	struct pollfd sources[] = { { fd, POLLIN, 0 }, { STDIN_FILENO, POLLIN, 0 } };
 	uint32_t session = getpid(), sent = 0;
-	double last_reply = 0, gap = 0, start = now(), next = start;
+	double last_reply = 0, gap = 0, next = now();
 	bool is_ending = false;
 	run_first();
 	for (;;) {
 		double time = now();
 		if (time >= next) {
 			if (time - next > 2 * period_ms / 1e3)
-				printf("client %.0f ms late at %.2f s\n", (time - next) * 1e3, next - start);
+				printf("client %.0f ms late at %.4f s\n", (time - next) * 1e3, next);
 			/* The first reply starts the count, and the reply to an uncounted ping ends it. */
 			bool counts = last_reply && !is_ending;
 			if (sent == PINGS_MAX)
@@ -363,7 +363,7 @@ static int measure_gap(double period_ms)
 			continue;
 		time = now();
 		if (last_reply && time - last_reply > 3 * period_ms / 1e3 && time - last_reply > gap / 2)
-			printf("%.0f ms at %.2f s\n", (time - last_reply) * 1e3, last_reply - start);
+			printf("%.0f ms at %.4f s\n", (time - last_reply) * 1e3, last_reply);
 		if (!last_reply)
 			dprintf(1, "answering\n");
 		else if (time - last_reply > gap)

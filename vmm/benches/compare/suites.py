@@ -6,12 +6,14 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
 
 from . import host
 from .daemons import Cluster
 from .host import LOAD, SHARED, Lan, Process
 from .job import BenchError, Job, Sample
+from .profile import profiled
 from .vmms import ADAPTERS, BACKING, MEMORY_MIB, OVERLAY, RAW, Migrator, ProcessMigrator, Vmm
 
 DISK_MIB = 256
@@ -37,7 +39,6 @@ NETWORK_WORKLOADS = {
     "TCP out of the guest": ("out", "MiB", 1 << 20),
     "TCP echo": ("echo", "round trips", 1),
 }
-DIRTY_RATES = {"Idle": 0, "4,000 pages/s": 4000}
 # How long the client continues after the clean-up of a migration.
 SETTLE_S = 0.5
 FAILURES = (BenchError, OSError, subprocess.SubprocessError)
@@ -55,6 +56,12 @@ def ask_guest(command: str) -> str:
 def guest_listens() -> bool:
     with socket.socket() as connection:
         return connection.connect_ex(("10.9.0.2", 7000)) == 0
+
+
+def wait_for_guest(process: Process) -> None:
+    process.wait_for("LISTENING")
+    # After a fast boot, the first connection can find the guest unreachable.
+    host.wait_until("the guest listens", guest_listens)
 
 
 def run_peer(command: str) -> str:
@@ -81,12 +88,16 @@ class Suites:
         print(f"{name} failed: {error}\n{output}")
         self.failures.append(f"{name}: {error}")
 
+    def profiled(self, name: str, title: str) -> AbstractContextManager[None]:
+        return profiled(f"{name} {title}") if self.job.profile else nullcontext()
+
     def throughput(
         self, name: str, title: str, unit: str, size: int, run: Callable[[str], str], command: str
     ) -> None:
-        before = host.counters()
-        amount, seconds = map(float, run(f"{command} {self.job.seconds}").split())
-        after = host.counters()
+        with self.profiled(name, title):
+            before = host.counters()
+            amount, seconds = map(float, run(f"{command} {self.job.seconds}").split())
+            after = host.counters()
         self.record(name, f"{title}, {unit}/s", amount / size / seconds)
         for counter, value in after.items():
             events = (value - before[counter]) * 100 * size / amount
@@ -98,7 +109,7 @@ class Suites:
         if "boot" in suites:
             self.record(name, "Boot to user space, ms", seconds * 1000)
             self.record(name, "Boot to user space, exits", host.counters()["exits"])
-        process.wait_for("LISTENING")
+        wait_for_guest(process)
         if "memory" in suites:
             self.record(name, "Memory beyond the guest's, MiB", process.overhead_mib(MEMORY_MIB))
         if "disk" in suites:
@@ -113,7 +124,7 @@ class Suites:
                 self.throughput(name, title, unit, size, run_peer, f"tcp {mode}")
 
     def load_volume(self, name: str, vmm: Vmm, process: Process) -> None:
-        process.wait_for("LISTENING")
+        wait_for_guest(process)
         if vmm.has_overlays:
             ask_guest(f"disk /dev/vdb write random 131072 32 0 {self.job.seconds / 4}")
             for title, workload in VOLUME_WORKLOADS.items():
@@ -198,14 +209,16 @@ class Suites:
                 migrators[name] = ProcessMigrator(self.vmms[name])
         # Run 0 boots, and copies the daemons' images to the second host.
         for run in range(self.job.runs + 1):
-            started = time.monotonic()
+            started = host.real_seconds()
             # Each workload then alternates its direction. Only one of the daemons is the leader.
-            workloads = sorted(DIRTY_RATES.items(), key=lambda it: it[1], reverse=run % 2 == 0)
+            rates = sorted(self.job.dirty_rates, reverse=run % 2 == 0)
             for name, migrator in list(migrators.items()):
                 try:
                     if run:
-                        for title, rate in workloads:
-                            self.migrate(name, migrator, f"Migration, {title.lower()}", rate)
+                        for rate in rates:
+                            title = f"{rate:,} pages/s" if rate else "idle"
+                            with self.profiled(name, title):
+                                self.migrate(name, migrator, f"Migration, {title}", rate)
                     else:
                         self.lans[name].select()
                         migrator.boot()
@@ -213,8 +226,7 @@ class Suites:
                         self.migrate(name, migrator, None, 0)
                 except FAILURES as error:
                     self.fail(name, error, migrators.pop(name).stop())
-            # The monotonic clock starts when the host boots.
-            next_end = 2 * time.monotonic() - started
+            next_end = 2 * host.real_seconds() - started
             if run and self.job.minutes and next_end > self.job.minutes * 60:
                 break
         for migrator in migrators.values():
@@ -222,7 +234,6 @@ class Suites:
 
 
 def main() -> None:
-    started = time.monotonic()
     job = Job(**json.loads((SHARED / "job.json").read_text()))
     host.set_up()
     suites = Suites(job)
@@ -242,7 +253,7 @@ def main() -> None:
         "failures": suites.failures,
     }
     (SHARED / "results.json").write_text(json.dumps(results))
-    print(f"Finished after {time.monotonic() - started:.0f} s")
+    print(f"Finished after {host.real_seconds():.0f} s")
 
 
 if __name__ == "__main__":
