@@ -3,13 +3,14 @@
 //! When a client's lease expires, Linux fails all I/O under its former locks with `EIO` and reports
 //! the loss in no other way. The locks cannot be taken again safely: cached writes are gone, and
 //! another host may have written meanwhile.
+#![allow(unsafe_code)] // UNSAFETY: rustix has no wrapper for close_range(2).
 
 use std::fs::{self, File};
-use std::io;
 use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::{io, thread};
 
 use api::ids::PoolId;
 use rustix::fs::{Advice, fadvise};
@@ -27,7 +28,7 @@ pub fn has_lost_lock(pid: u32, pool: PoolId) -> io::Result<bool> {
     // A VM can outlive a detached mount, whose paths begin at the export.
     let is_in_pool = |it: &Path| it.starts_with("/volumes") || it.iter().any(|it| *it == *pool);
     any_open_file(pid, is_in_pool, |file| {
-        let reopen = || File::open(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        let reopen = || File::open(format!("/proc/thread-self/fd/{}", file.as_raw_fd()));
         // A server with a failing disk fails the read without the lock as well.
         Ok(
             read_uncached(file).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
@@ -38,7 +39,29 @@ pub fn has_lost_lock(pid: u32, pool: PoolId) -> io::Result<bool> {
 }
 
 /// Whether `test` holds for a selected file of a process. It gets the process's own open file.
+///
+/// The closures run with their own descriptor table, and must use no other descriptor. A child of
+/// the daemon would otherwise inherit the file, and closing it waits for the VM's cached writes.
 pub(crate) fn any_open_file(
+    pid: u32,
+    select: impl Fn(&Path) -> bool + Send,
+    test: impl FnMut(&File) -> io::Result<bool> + Send,
+) -> io::Result<bool> {
+    let isolated = move || {
+        let (first, flags) = (libc::STDERR_FILENO + 1, libc::CLOSE_RANGE_UNSHARE);
+        // SAFETY: this closes descriptors only for this thread, which has not borrowed any.
+        if unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, flags) } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        test_open_files(pid, select, test)
+    };
+    thread::scope(|scope| {
+        let worker = thread::Builder::new().spawn_scoped(scope, isolated)?;
+        worker.join().expect("the check does not panic")
+    })
+}
+
+fn test_open_files(
     pid: u32,
     select: impl Fn(&Path) -> bool,
     mut test: impl FnMut(&File) -> io::Result<bool>,
@@ -74,4 +97,17 @@ pub(crate) fn read_uncached(file: &File) -> io::Result<usize> {
     fadvise(file, 0, NonZeroU64::new(FOLIO_BYTES), Advice::DontNeed)?;
     // Direct I/O on NFS needs no alignment.
     file.read_at(&mut [0; 512], 0)
+}
+
+#[test]
+fn a_file_under_test_is_not_among_the_descriptors_that_children_inherit() {
+    let held = tempfile::NamedTempFile::new().unwrap();
+    let path = held.path().canonicalize().unwrap();
+    let is_held_once = |_: &File| -> io::Result<bool> {
+        let all = fs::read_dir("/proc/self/fd")?.flatten();
+        let links = all.filter_map(|it| fs::read_link(it.path()).ok());
+        Ok(links.filter(|it| *it == path).count() == 1)
+    };
+    let select = |it: &Path| it == path.as_path();
+    assert!(any_open_file(std::process::id(), select, is_held_once).unwrap());
 }
