@@ -92,7 +92,10 @@ pub async fn save_logs(lab: &mut Lab) {
 }
 
 async fn logs(appliance: &mut Appliance) -> String {
-    let kernel = appliance.agent().and_then(|agent| agent.kernel_log());
+    let kernel = match appliance.machine.has_agent() {
+        true => appliance.agent().and_then(|agent| agent.kernel_log()),
+        false => Ok("unavailable without the lab agent".to_owned()),
+    };
     let kernel = kernel.unwrap_or_else(|error| format!("unavailable: {error:#}"));
     let mut text = format!("=== kernel log\n{kernel}\n=== host log\n");
     match reply(appliance.api.system_logs(None)).await {
