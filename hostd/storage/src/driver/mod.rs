@@ -37,7 +37,7 @@ mod iscsi;
 mod lvm;
 mod multipath;
 #[cfg(test)]
-mod mutation;
+pub(crate) mod mutation;
 pub(crate) mod program;
 mod reservations;
 pub mod san;

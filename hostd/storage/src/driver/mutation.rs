@@ -1,4 +1,4 @@
-//! Seeded mutation tests for the parsers of what LUNs and targets send.
+//! Seeded mutation tests for the parsers of what LUNs and storage servers send.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 /// The number of rounds unless `LQX_FUZZ_SECONDS` is set.
 const ROUNDS: u64 = 300;
 
-pub(super) struct Random(u64);
+pub(crate) struct Random(u64);
 
 impl Random {
-    pub(super) fn below(&mut self, limit: usize) -> usize {
+    pub(crate) fn below(&mut self, limit: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -17,7 +17,7 @@ impl Random {
     }
 
     /// Overwrites up to three bytes or 64-bit fields, mostly with extreme values.
-    pub(super) fn mutate(&mut self, bytes: &mut [u8]) {
+    pub(crate) fn mutate(&mut self, bytes: &mut [u8]) {
         for _ in 0..self.below(4) {
             let (at, count) = (self.below(bytes.len()), 1 + self.below(2) * 7);
             let values = [0, 0xff, 0x7f, self.below(256) as u8];
@@ -28,7 +28,7 @@ impl Random {
 }
 
 /// Runs a target that reports whether its input was accepted. Some inputs must be, and some not.
-pub(super) fn run(target: impl Fn(&mut Random) -> bool) {
+pub(crate) fn run(target: impl Fn(&mut Random) -> bool) {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let first = number("LQX_FUZZ_SEED").unwrap_or(0);
     let deadline = number("LQX_FUZZ_SECONDS").map(|it| Instant::now() + Duration::from_secs(it));

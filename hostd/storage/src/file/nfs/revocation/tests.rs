@@ -179,3 +179,22 @@ async fn damaged_replies_cause_no_panic_and_other_handles_are_not_taken_for_linu
         }
     }
 }
+
+mod fuzz {
+    use super::*;
+
+    #[test]
+    fn fuzz_nfs_replies() {
+        crate::driver::mutation::run(|random| {
+            let valid = [&[1_u32][..], &[0; 22], &[8, 0x0100_0100, 0]].concat();
+            let mut bytes = Vec::from_iter(valid.iter().flat_map(|it| it.to_be_bytes()));
+            random.mutate(&mut bytes);
+            let words = bytes.as_chunks::<4>().0.iter();
+            let words = Vec::from_iter(words.map(|it| u32::from_be_bytes(*it)));
+            let mut builder = tokio::runtime::Builder::new_current_thread();
+            let runtime = builder.enable_all().build().unwrap();
+            let kind = runtime.block_on(identify_from(0x8000_0004 + bytes.len() as u32, &words));
+            kind.is_some()
+        });
+    }
+}
