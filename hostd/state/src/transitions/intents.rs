@@ -91,6 +91,12 @@ fn revoked() -> ApiError {
     Refused::wrong_phase("the cluster was recovered during the task", hint).into()
 }
 
+/// Whether a survey finds a volume in shared storage without its record. An iSCSI LUN has no ID.
+pub(crate) fn is_listed(state: &State, volume: &VolumeRecord) -> bool {
+    let pool = volume.pool.and_then(|id| state.pool(id));
+    state.is_shared(volume) && !pool.is_some_and(|it| matches!(it.kind, PoolKind::Iscsi(_)))
+}
+
 /// Revokes the deletions on shared storage that return with a recovered state. The former cluster
 /// may have given them up, and used the data again.
 pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
@@ -103,11 +109,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>) {
     let is_deleted = |it: &&VmRecord| it.phase == VmPhase::Deleting && state.outlives_its_host(it);
     let vms: Vec<_> = state.vms().filter(is_deleted).cloned().collect();
     // The deletion of a recovered LUN erases nothing.
-    let is_erased = |it: &&VolumeRecord| {
-        let pool = it.pool.and_then(|id| state.pool(id));
-        let is_lun = pool.is_some_and(|it| matches!(it.kind, PoolKind::Iscsi(_)));
-        it.phase == VolumePhase::Deleting && state.is_shared(it) && !is_lun
-    };
+    let is_erased = |it: &&VolumeRecord| it.phase == VolumePhase::Deleting && is_listed(state, it);
     let volumes: Vec<_> = state.volumes().filter(is_erased).cloned().collect();
     for mut vm in vms {
         (vm.snapshots.work, vm.snapshots.discard) = (None, false);

@@ -500,7 +500,9 @@ fn a_recovered_cluster_keeps_the_volumes_of_an_unfinished_restore() {
     begin_restore(&mut world, backup, spec);
     world.state.found(BETA, &Meta::host(world.at)).unwrap();
     assert_eq!(world.state.backup_jobs().count(), 0);
-    assert_eq!(volume_phase(&world, NEW_VOLUME), VolumePhase::Failed);
+    let found = hostd_state::survey::FoundVolume::new(NEW_VOLUME);
+    crate::survey::list_all(&mut world, &[found]);
+    assert!(world.state.unknown_volume(NEW_VOLUME).is_some());
 }
 
 #[test]

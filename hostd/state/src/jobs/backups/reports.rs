@@ -2,6 +2,7 @@
 
 use api::ids::{BackupId, HostId, TaskId};
 use api::units::Percent;
+use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -12,7 +13,7 @@ use crate::jobs::sites::sending;
 use crate::records::backups::{DAMAGED, Job, Mark, Notes, PackedFirmware, Stored, Work};
 use crate::records::refused::code_name;
 use crate::records::{self, Fault, Feature, HostRecord, Outcome, Refused, State};
-use crate::transitions::{self, Step, volumes};
+use crate::transitions::{self, Step, intents, volumes};
 
 /// The cause of a cancelled job's failure.
 pub(crate) const CANCELLED: &str = "the task was cancelled";
@@ -466,6 +467,8 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 pub(crate) fn abandon(step: &mut Step<'_>) {
     let cause = "the cluster was recovered during the task";
     let fault = fault("unavailable", cause, "repeat the request");
+    let creating = (step.state.volumes()).filter(|it| it.phase == VolumePhase::Creating);
+    let creating = Vec::from_iter(creating.map(|it| it.id));
     inventory::abandon(step);
     backlog::abandon(step);
     restore::attachments::abandon(step, &fault);
@@ -486,6 +489,16 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
                 sending::job_ended(step, &job, Some(&fault));
             }
             None => discard(step, &job, &fault),
+        }
+    }
+    // The former cluster may have completed and used these volumes, so they become unknown data.
+    for id in creating {
+        if let Some(volume) = step.state.volume(id).cloned()
+            && volume.phase == VolumePhase::Failed
+            && !step.state.usage.volumes.contains_key(&id)
+            && intents::is_listed(step.state, &volume)
+        {
+            step.remove_volume(&volume);
         }
     }
 }
