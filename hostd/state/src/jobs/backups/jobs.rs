@@ -39,13 +39,23 @@ impl State {
 
     /// Whether a host that has `started` these jobs may start another of this kind.
     fn has_slot(&self, job: &Job, started: &[&Job]) -> bool {
-        // A schedule's verification takes as long as a backup.
-        let is_backup = |it: &Job| match it.work {
-            Work::Verify { then_expire, .. } => then_expire && self.has(Feature::BackupBacklog),
-            _ => it.backs_up().is_some(),
+        // The jobs that follow a scheduled backup take as long as the backup.
+        let is_follow_up = |it: &Job| match it.work {
+            Work::Verify { then_expire, .. } => then_expire,
+            Work::Prune => self.site_of_target(it.target).is_none(),
+            Work::Restore(_) => self.is_boot_test_job(it),
+            _ => false,
+        };
+        let is_backup = |it: &Job| {
+            it.backs_up().is_some() || (is_follow_up(it) && self.has(Feature::BackupBacklog))
         };
         let backups = started.iter().filter(|it| is_backup(it)).count();
         started.len() < STARTED_MAX && (backups < BACKUPS_STARTED_MAX || !is_backup(job))
+    }
+
+    fn is_boot_test_job(&self, job: &Job) -> bool {
+        let mut runs = (self.backups.boot_tests.values()).filter_map(|it| it.run.as_ref());
+        runs.any(|it| it.task == job.task)
     }
 
     pub(super) fn may_start(&self, job: &Job) -> bool {
@@ -119,12 +129,8 @@ pub(super) fn has_prune(state: &State, target: BackupTargetId) -> bool {
 /// Returns the prunes to the queue that a user's restore would wait for. A prune can stop at any
 /// point. Standbys and boot tests are restored so often that no prune would ever finish.
 pub(super) fn interrupt_prunes(state: &mut State) {
-    let is_boot_test = |job: &Job| {
-        let mut runs = (state.backups.boot_tests.values()).filter_map(|it| it.run.as_ref());
-        runs.any(|it| it.task == job.task)
-    };
     let urgent = state.backup_jobs().filter(|job| match &job.work {
-        Work::Restore(plan) => !plan.is_standby && !is_boot_test(job),
+        Work::Restore(plan) => !plan.is_standby && !state.is_boot_test_job(job),
         other => matches!(other, Work::RestoreDisk(_)),
     });
     let targets: Vec<_> = urgent.map(|job| job.target).collect();

@@ -95,6 +95,37 @@ fn scheduled_verifications_leave_a_slot_for_a_restore() {
 }
 
 #[test]
+fn a_run_and_the_prune_of_another_target_leave_a_slot_for_a_restore() {
+    let (mut world, backup) = scheduled(2);
+    let spec = serde_json::json!({
+        "name": "other", "passphrase": "correct horse",
+        "location": {"nfs": {"server": "nas", "export": "/other"}},
+    });
+    let (target, task, host) = (BackupTargetId(Uuid::from_u128(89)), world.task(), HOST);
+    world.ok(change(BackupChange::TargetCreate {
+        target,
+        task,
+        host,
+        spec: serde_json::from_value(spec).unwrap(),
+    }));
+    start(&mut world);
+    let result = JobResult::Scanned {
+        repository: "other".into(),
+        missing: Vec::new(),
+        ignored: 0,
+    };
+    let next = world.task();
+    world.ok(report(task, JobReport::Succeeded { result, next }));
+    let task = world.task();
+    world.ok(change(BackupChange::TargetPrune { target, task, host }));
+    start(&mut world);
+    run(&mut world);
+    start(&mut world);
+    begin_restore(&mut world, backup, as_copy());
+    assert!(start(&mut world).restore().is_some());
+}
+
+#[test]
 fn a_restore_in_place_overtakes_the_queued_backup_of_a_schedule() {
     let (mut world, backup) = scheduled(1);
     let queued = run_schedule(&mut world);
