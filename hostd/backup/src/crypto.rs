@@ -1,6 +1,7 @@
 //! Content hashes, authenticated encryption (AES-256-CTR with Poly1305-AES) and key files.
 
-use std::sync::LazyLock;
+use std::collections::BTreeMap;
+use std::sync::{LazyLock, Mutex};
 
 use aes256ctr_poly1305aes::aead::AeadInPlace;
 use aes256ctr_poly1305aes::{Aes256CtrPoly1305Aes, Key, Nonce, Tag};
@@ -8,11 +9,16 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::id::Id;
 use crate::key_file::{Base64, KeyFile, MacKey, MasterKey};
+use crate::workers::locked;
 use crate::{CHUNK_BYTES, Error, Result};
 
 const NONCE_BYTES: usize = 16;
 /// The nonce and the tag.
 pub(crate) const OVERHEAD_BYTES: usize = 32;
+const DERIVED_MAX: usize = 16;
+
+/// Recent results of scrypt, by the hash of all its inputs. Each job opens its repository again.
+static DERIVED: Mutex<BTreeMap<[u8; 32], [u8; 64]>> = Mutex::new(BTreeMap::new());
 
 pub(crate) fn sha256(data: &[u8]) -> [u8; 32] {
     let hash = digest(&SHA256, data);
@@ -90,8 +96,20 @@ impl Cipher {
         }
         let cost = scrypt::Params::new(file.n.ilog2() as u8, file.r, file.p);
         let (cost, mut key) = (cost.map_err(|_| invalid_key())?, [0; 64]);
-        scrypt::scrypt(passphrase.as_bytes(), &file.salt.0, &cost, &mut key)
-            .map_err(|_| invalid_key())?;
+        let inputs = (file.n, file.r, file.p, &file.salt, passphrase);
+        let inputs = sha256(&serde_json::to_vec(&inputs).expect("a key file is serializable"));
+        let known = locked(&DERIVED).get(&inputs).copied();
+        if let Some(known) = known {
+            key = known;
+        } else {
+            scrypt::scrypt(passphrase.as_bytes(), &file.salt.0, &cost, &mut key)
+                .map_err(|_| invalid_key())?;
+            let mut derived = locked(&DERIVED);
+            if derived.len() >= DERIVED_MAX {
+                derived.clear();
+            }
+            derived.insert(inputs, key);
+        }
         Self::new(&key[..32], &key[32..48], &key[48..])
     }
 
@@ -133,4 +151,22 @@ impl Cipher {
 
 fn invalid_key() -> Error {
     Error::Damaged("a key file is invalid".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_key_is_reused_only_for_the_same_inputs() {
+        let opens =
+            |file: &KeyFile, passphrase| Cipher::unlock(file, passphrase).unwrap().is_some();
+        let (_, mut file) = Cipher::generate("right").unwrap();
+        assert!(opens(&file, "right") && !opens(&file, "wrong"));
+        file.p -= 1;
+        assert!(!opens(&file, "right"));
+        file.p += 1;
+        file.salt.0[0] ^= 1;
+        assert!(!opens(&file, "right"));
+    }
 }
