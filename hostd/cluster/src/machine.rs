@@ -7,6 +7,7 @@ use std::io::Cursor;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use api::events::Noun;
+use hostd_state::backups::{BackupChange, JobReport, JobResult};
 use hostd_state::level::LEVEL;
 use hostd_state::vms::migration::MigrationReport;
 use hostd_state::{Change, Command, Feature, State, snapshot};
@@ -139,6 +140,19 @@ impl Machine {
                 report: MigrationReport::Progress(_),
                 ..
             } => changes.iter().all(|change| change.id == task.0),
+            Command::Backup { change } => match &**change {
+                BackupChange::Report {
+                    report:
+                        JobReport::Started(_)
+                        | JobReport::Progress(_)
+                        | JobReport::Succeeded {
+                            result: JobResult::BackedUp(_),
+                            ..
+                        },
+                    ..
+                } => changes.iter().all(|it| it.noun == Noun::Task),
+                _ => false,
+            },
             _ => false,
         };
         let is_quiet = outcome.is_err()

@@ -67,8 +67,8 @@ impl Changes {
         self.shared.revision.subscribe()
     }
 
-    /// Like [`Self::watch`], but not told about refused commands, changes to accounts and the
-    /// progress of migrations.
+    /// Like [`Self::watch`], but not told about refused commands, changes to accounts, the progress
+    /// of migrations and backup jobs, and completed backups.
     pub fn watch_resources(&self) -> watch::Receiver<u64> {
         self.shared.resources.subscribe()
     }

@@ -95,7 +95,7 @@ impl Backups {
     }
 
     async fn run_jobs(self: &Arc<Self>) {
-        let mut changes = self.cluster.watch_resources();
+        let mut changes = self.cluster.watch();
         let mut workers = Workers::<TaskId>::new();
         loop {
             changes.mark_unchanged();
