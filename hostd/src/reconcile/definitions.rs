@@ -68,7 +68,20 @@ impl Memory {
                 due.entry(place.0).or_default().insert(place.1, wanted);
             }
         };
-        for vm in state.vms() {
+        let own = state
+            .volumes()
+            .filter(|it| it.host == host && it.pool.is_some());
+        let written = self.checked.keys().map(|it| state.volume_of_stored(it.1));
+        let volumes = BTreeSet::from_iter(own.map(|it| it.id).chain(written));
+        let users = volumes.into_iter().flat_map(|it| state.vms_with_volume(it));
+        let mut vms = BTreeMap::from_iter(users.map(|it| (it.id, it)));
+        let homes = vms.values().filter_map(|vm| state.definition_volume(vm));
+        let homes = BTreeSet::from_iter(homes.map(|it| (it.0, state.stored_id(it.1.id))));
+        // A definition is removed only if no VM of the cluster uses its place.
+        if self.checked.keys().any(|it| !homes.contains(it)) {
+            vms.extend(state.vms().map(|it| (it.id, it)));
+        }
+        for vm in vms.into_values() {
             let Some((pool, volume)) = state.definition_volume(vm) else {
                 continue;
             };

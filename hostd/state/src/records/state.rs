@@ -174,6 +174,12 @@ impl State {
         (self.vm(self.sole_user(volume)?)).filter(|it| it.retained().contains(&volume))
     }
 
+    /// The VMs that have the volume.
+    pub fn vms_with_volume(&self, volume: VolumeId) -> impl Iterator<Item = &VmRecord> {
+        let users = self.usage.volumes.get(&volume).into_iter().flatten();
+        users.filter_map(|vm| self.vm(*vm))
+    }
+
     /// The only VM that has the volume. Replication never writes to a shared volume.
     pub(crate) fn sole_user(&self, volume: VolumeId) -> Option<VmId> {
         let users = self.usage.volumes.get(&volume)?;
