@@ -92,12 +92,18 @@ pub struct Firewall {
     dir: PathBuf,
     /// The bridge and inet tables in force, if they are known.
     loaded: Option<[Table; 2]>,
+    /// The plan of those tables.
+    plan: Option<FirewallPlan>,
 }
 
 impl Firewall {
     /// `dir` holds the script. The directory must survive a daemon restart, but not a reboot.
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, loaded: None }
+        Self {
+            dir,
+            loaded: None,
+            plan: None,
+        }
     }
 
     /// Loads the rules unless they are in force already. Blocks.
@@ -105,6 +111,15 @@ impl Firewall {
     /// # Errors
     /// nftables rejected the rules. The previous rules remain in force.
     pub fn apply(&mut self, plan: &FirewallPlan) -> Result<(), SdnError> {
+        if self.plan.as_ref() != Some(plan) {
+            self.plan = None;
+            self.load(plan)?;
+            self.plan = Some(plan.clone());
+        }
+        Ok(())
+    }
+
+    fn load(&mut self, plan: &FirewallPlan) -> Result<(), SdnError> {
         let (mut bridge, mut inet) = (Table::default(), Table::default());
         spoofing::render(plan, &mut bridge);
         groups::render(plan, &mut bridge);
