@@ -8,7 +8,7 @@ use crate::schema::ToSchema;
 use crate::units::Millis;
 use crate::users::Secret;
 
-/// Offered through ALPN by clients that pin the cluster CA and so cannot use a site certificate.
+/// Offered through ALPN by clients that pin the cluster CA and so cannot use a custom certificate.
 pub const PINNED_ALPN: &[u8] = b"lqx-pinned";
 
 /// The cluster's certificate settings.
@@ -18,7 +18,7 @@ pub struct Certificate {
     pub dns_names: Vec<String>,
     /// SHA-256 of the cluster CA's certificate, in hexadecimal.
     pub ca_fingerprint: String,
-    /// Uploaded site certificate, if any.
+    /// Uploaded custom certificate, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<SiteCertificate>,
 }
@@ -42,7 +42,7 @@ pub struct CertificateNamesSet {
     pub dns_names: Vec<String>,
 }
 
-/// Request to install a site certificate.
+/// Request to install a custom certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SiteCertificateSet {

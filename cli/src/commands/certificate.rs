@@ -16,7 +16,7 @@ pub(super) use crate::text::read_pem;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the CA fingerprint, additional DNS names and site certificate
+    /// Show the CA fingerprint, additional DNS names and custom certificate
     Show,
     /// Print the cluster CA's certificate in PEM format
     Ca,
@@ -25,7 +25,7 @@ pub(super) enum Command {
         /// Comma-separated DNS names; "" removes all
         names: CommaList<String>,
     },
-    /// Install a site certificate on all hosts
+    /// Install a custom certificate on all hosts
     Upload {
         /// Server certificate and intermediates, in any order: PEM, DER, PKCS#7 or PKCS#12 (.pfx)
         chain: PathBuf,
@@ -38,7 +38,7 @@ pub(super) enum Command {
         #[arg(long)]
         password_stdin: bool,
     },
-    /// Remove the site certificate
+    /// Remove the custom certificate
     Delete,
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     }
     if let Some(site) = &settings.site {
         text += &format!(
-            "\nSite certificate: {} (expires {})",
+            "\nCustom certificate: {} (expires {})",
             joined(&site.dns_names),
             time(site.expires_at)
         );

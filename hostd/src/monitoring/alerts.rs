@@ -320,8 +320,8 @@ fn failover_capacity(state: &State) -> Option<Alert> {
 fn certificate_expiry(state: &State, now: Millis) -> Option<Alert> {
     let site = Site::parse(state.web().site_certificate.as_ref()?).ok()?;
     let (severity, message) = match site.summary.expires_at.0.saturating_sub(now.0) {
-        0 => (Critical, "the site certificate has expired"),
-        1..EXPIRY_WARNING_MS => (Warning, "the site certificate expires within 14 days"),
+        0 => (Critical, "the custom certificate has expired"),
+        1..EXPIRY_WARNING_MS => (Warning, "the custom certificate expires within 14 days"),
         _ => return None,
     };
     Some(alert(

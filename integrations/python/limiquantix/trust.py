@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 from urllib.parse import urlsplit
 
-# A host answers this protocol with the cluster's certificate, even if it has a site certificate.
+# A host answers this protocol with the cluster's certificate, even if it has a custom certificate.
 PINNED_ALPN = "lqx-pinned"
 
 

@@ -108,9 +108,9 @@ endpoints! {
     certificate_ca_get(): certificates Get "/certificate/ca", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Text;
     /// Sets the additional DNS names in every host's certificate.
     certificate_names_set(): certificates Put "/certificate/names", [ClusterAdmin on Cluster], AnyHost, Run, Json<CertificateNamesSet> => 200 Json<Certificate>;
-    /// Installs a site certificate, which all hosts present to clients that request one of its names.
+    /// Installs a custom certificate, which all hosts present to clients that request one of its names.
     certificate_site_set(): certificates Put "/certificate/site", [ClusterAdmin on Cluster], AnyHost, Run, Json<SiteCertificateSet> => 200 Json<Certificate> [secret];
-    /// Removes the site certificate.
+    /// Removes the custom certificate.
     certificate_site_delete(): certificates Delete "/certificate/site", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Certificate>;
 
     /// Lists tasks, newest first.

@@ -54,12 +54,12 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: LongWait,
     },
-    /// Change a backup's protection or notes
+    /// Pin or unpin a backup, or change its notes
     #[command(group = ArgGroup::new("change").required(true).multiple(true))]
     Set {
         /// Backup name or ID
         backup: Ref,
-        /// Protect the backup from deletion and retention
+        /// Pin the backup, which prevents its deletion and expiry
         #[arg(long, value_name = "yes|no", value_parser = yes_or_no, group = "change")]
         protected: Option<bool>,
         /// One line of text

@@ -71,7 +71,7 @@ pub(super) enum Command {
         #[command(flatten)]
         protection: Protection,
     },
-    /// Stop replicating VMs; the other site keeps their standbys until it releases them
+    /// Stop replicating VMs; the other site keeps their standbys until `lqx site release`
     Unprotect {
         /// Site name or ID
         site: Ref,
