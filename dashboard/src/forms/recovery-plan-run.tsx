@@ -30,10 +30,23 @@ const PLANNED = "The VMs shut down at the other site and send their last changes
 export const isAway = ({ home, role }: Replica) =>
   !!home && ["standby", "failed_over", "saving"].includes(role);
 
-export const runPlanAction = (plan: RecoveryPlan | undefined, kind: RunKind): Action => ({
+const isEligible = (plan: RecoveryPlan, kind: RunKind) => (it: Replica) =>
+  plan.selected_vms.includes(it.vm) && (kind === "failback" ? isAway(it) : it.role === "standby");
+
+function whyNotRun(plan: RecoveryPlan | undefined, kind: RunKind, vms: Replica[]) {
+  if (!plan?.selected_vms.length) return "This needs a plan with VMs to recover.";
+  if (!vms.some(isEligible(plan, kind))) return "No VM is eligible.";
+  if (kind === "test" && plan.test?.needs_cleanup) return "Clean up the current test first.";
+}
+
+export const runPlanAction = (
+  plan: RecoveryPlan | undefined,
+  kind: RunKind,
+  vms: Replica[],
+): Action => ({
   label: RUN_LABELS[kind],
   operation: `recovery_plan_${kind}`,
-  whyNot: plan?.selected_vms.length ? undefined : "This needs a plan with VMs to recover.",
+  whyNot: whyNotRun(plan, kind, vms),
   dialog: plan && <RecoveryRunForm plan={plan} kind={kind} />,
 });
 
@@ -54,9 +67,7 @@ function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) 
   const site = useApi("site_list", {}, SITE_POLLED).data?.items.find(
     ({ id }) => id === plan.spec.site,
   );
-  const replicas = useReplicas(plan.spec.site)
-    .filter((it) => plan.selected_vms.includes(it.vm))
-    .filter((it) => (kind === "failback" ? isAway(it) : it.role === "standby"));
+  const replicas = useReplicas(plan.spec.site).filter(isEligible(plan, kind));
   const choices = useChoices(replicas);
   const disabled = isUnreachable(site);
   const detail = disabled ? `Not possible, because ${site?.name} is unreachable.` : PLANNED;

@@ -177,6 +177,11 @@ test("a plan is tested, and one VM is failed over as planned", async ({ main, dr
   await expect(ui.card("Last test")).toContainText(/Succeeded.*web.*Up/);
   expect((await dr.api.vm("web-test")).phase).toBe("running");
   expect((await main.api.vm("web")).phase).toBe("running");
+  await expect(ui.button("Test")).toBeDisabled();
+  await ui.button("Actions for plan main").click();
+  await expect(page.getByRole("menuitem", { name: "Fail back" })).toBeDisabled();
+  await expect(page.getByRole("menuitem", { name: "Fail over" })).toBeEnabled();
+  await page.keyboard.press("Escape");
   await ui.button("Clean up").click();
   await ui.submit("Clean up");
   await expect(ui.button("Clean up")).toBeHidden();

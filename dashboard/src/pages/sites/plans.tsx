@@ -1,5 +1,5 @@
 import { api } from "~/api/client";
-import type { RecoveryPlan } from "~/api/generated/schema";
+import type { RecoveryPlan, Replica } from "~/api/generated/schema";
 import { labelOf, useChoices, useReplicas } from "~/api/sites";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { type Action, ActionMenu } from "~/components/actions";
@@ -13,7 +13,8 @@ import { Card, Properties } from "~/ui/Card";
 
 export function PlanCard({ plan }: { plan: RecoveryPlan }) {
   const { spec, name, test_passed_at } = plan;
-  const replicas = useChoices(useReplicas(spec.site));
+  const vms = useReplicas(spec.site);
+  const replicas = useChoices(vms);
   const names = (ids: string[] = []) => listLabels(replicas.filter((it) => ids.includes(it.value)));
   const describe = (map: Record<string, string> = {}, label = (to: string) => to) =>
     Object.entries(map).map(([from, to]) => `${from} → ${label(to)}`);
@@ -21,14 +22,14 @@ export function PlanCard({ plan }: { plan: RecoveryPlan }) {
     humanize(field),
     describe(spec[field], (to) => labelOf(choices, to)).join(", "),
   ]);
-  const menu = <ActionMenu name={`plan ${name}`} actions={() => planActions(plan)} />;
+  const menu = <ActionMenu name={`plan ${name}`} actions={() => planActions(plan, vms)} />;
   return (
     <Card title={`Plan ${name}`} actions={menu}>
       <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
       <Properties
         values={{
           "VMs to recover here": names(plan.selected_vms) || "None",
-          "Start order": spec.start_order?.map(({ vms }) => names(vms)).join("; then "),
+          "Start order": spec.start_order?.map((it) => names(it.vms)).join("; then "),
           ...Object.fromEntries(mappings),
           Addresses: describe(spec.addresses).join(", "),
           "Last successful test": test_passed_at ? formatDateTime(test_passed_at) : "None",
@@ -38,9 +39,9 @@ export function PlanCard({ plan }: { plan: RecoveryPlan }) {
   );
 }
 
-const planActions = (plan: RecoveryPlan): Action[] => [
+const planActions = (plan: RecoveryPlan, vms: Replica[]): Action[] => [
   { label: "Edit", operation: "recovery_plan_update", dialog: <RecoveryPlanForm plan={plan} /> },
-  ...(["test", "failover", "failback"] as const).map((kind) => runPlanAction(plan, kind)),
+  ...(["test", "failover", "failback"] as const).map((kind) => runPlanAction(plan, kind, vms)),
   destructiveAction({
     name: plan.name,
     operation: "recovery_plan_delete",
