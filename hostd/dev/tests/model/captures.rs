@@ -124,9 +124,25 @@ impl Run<'_> {
             "revert @vm side",
             "delete @vm side",
         ] {
-            self.api().call(&format!("vm_snapshot_{line}")).await?;
+            (self.send_revert(&format!("vm_snapshot_{line}"), Value::Null)).await?;
         }
         Ok(())
+    }
+
+    /// Abandons an older firmware state if that blocks the request.
+    async fn send_revert(&self, line: &str, body: Value) -> Result<Value> {
+        let api = self.api();
+        match api.send(line, body.clone()).await {
+            Err(error) if self.is_old_firmware_state(&error) => {
+                // A VM with snapshots accepts only the location that it uses.
+                for pool in [json!("@p1"), json!("@p2"), Value::Null] {
+                    let keep = json!({"pool": pool, "abandon_others": true});
+                    api.attempt("vm_firmware_state_set @vm", keep).await?;
+                }
+                api.send(line, body).await
+            }
+            reply => reply,
+        }
     }
 
     async fn revert(&mut self, snapshot: &State, kind: Class, hardware: bool) -> Result<()> {
@@ -142,17 +158,15 @@ impl Run<'_> {
         let is_lost = up_to == Class::Hardware && site.lacks_network_of(snapshot);
         let refusal = is_lost.then_some(Refusal::RevertToLostNetwork).or(refusal);
         let line = |verb| format!("vm_snapshot_{verb} @vm s{}", site.snapshots.len() - 1);
-        let reply = match hardware {
-            true => {
-                site.api
-                    .send(&line("restore"), json!({"hardware": true}))
-                    .await
-            }
-            false => site.api.call(&line("revert")).await,
+        let (line, body) = match hardware {
+            true => (line("restore"), json!({"hardware": true})),
+            false => (line("revert"), Value::Null),
         };
+        let reply = self.send_revert(&line, body).await;
         if !accepted(reply, refusal)? {
             return Ok(());
         }
+        let site = self.site();
         site.state.revert(snapshot, up_to);
         if let Some(memory) = snapshot.vm["memory"].as_u64().filter(|_| has_memory) {
             if site.state.vm["phase"] == "stopped" {

@@ -324,17 +324,21 @@ impl Run<'_> {
         [old, pool.clone()]
     }
 
+    /// A restored pool can have an older firmware state, which only an administrator gives up.
+    pub fn is_old_firmware_state(&self, error: &anyhow::Error) -> bool {
+        let has_rolled_back = (self.outcome.steps.iter())
+            .any(|it| matches!(it, Step::RollBack(_) | Step::RollBackUnnoticed));
+        has_rolled_back && format!("{error:#}").contains("has other UEFI")
+    }
+
     async fn send_move(&self, volume: &str, [old, pool]: [Value; 2]) -> Result<()> {
         let keep = |pool: &Value| json!({"pool": pool, "abandon_others": true});
         let mut places = [json!("@p1"), json!("@p2"), Value::Null].into_iter();
         let third = json!(places.find(|it| *it != old && *it != pool));
         let (line, request) = (format!("volume_move {volume}"), json!({"pool": pool}));
-        let has_rolled_back = (self.outcome.steps.iter())
-            .any(|it| matches!(it, Step::RollBack(_) | Step::RollBackUnnoticed));
         let api = self.api();
         match api.send(&line, request.clone()).await {
-            // A restored pool has an older firmware state, which only an administrator gives up.
-            Err(error) if has_rolled_back && format!("{error:#}").contains("has other UEFI") => {
+            Err(error) if self.is_old_firmware_state(&error) => {
                 eventually(async || {
                     // The state stays where it is when another disk becomes the first.
                     if !api.attempt("vm_firmware_state_set @vm", keep(&old)).await? {
