@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::fields::Class;
 use crate::model::{ANY, State, items};
+use crate::recovery::await_survey;
 use crate::run::{Refusal, Run, Site, accepted};
 use crate::sites::Link;
 use crate::steps::Step;
@@ -189,6 +190,14 @@ impl Run<'_> {
         site.api.send("vm_backup_restore @backup", request).await?;
         let held = site.held();
         (site.state).restore_in_place(backup, &|it| deletes && !held.contains(it), step);
+        // A LUN calls the copy unfinished until its next listing, which otherwise takes seconds.
+        if how == Step::RestoreInstantly && self.lab.storage == "lun" {
+            self.check_objects(self.active).await?;
+            for pool in ["@p1", "@p2"] {
+                (self.api().send("survey_start", json!({"pool": pool}))).await?;
+                await_survey(self.api()).await?;
+            }
+        }
         Ok(())
     }
 

@@ -138,6 +138,7 @@ impl Run<'_> {
             survivors.snapshots = lost.snapshots.len();
             self.site().snapshots = lost.snapshots;
         }
+        survivors.snapshots = self.snapshots_with_firmware().min(survivors.snapshots);
         let unknown = self.settle(survivors).await?;
         // Scripts that know nothing of the confirmation start VMs and take backups.
         self.check_guest().await?;
@@ -310,8 +311,17 @@ impl Run<'_> {
         Ok(survivors.volumes)
     }
 
+    /// How many snapshots, from the oldest, have their firmware state in a shared pool. That state
+    /// stays on the host when the VM's local first disk is removed.
+    pub fn snapshots_with_firmware(&self) -> usize {
+        let is_kept = |mark: &Value| *mark == ANY || self.kept.contains(&text(mark));
+        let is_whole = |state: &State| state.stores().all(|it| is_kept(&state.firmware[it]));
+        let snapshots = self.sites[0].snapshots.iter();
+        snapshots.take_while(|it| is_whole(&it.0)).count()
+    }
+
     /// A snapshot that has lost data may still be listed. A revert to it must fail without harm.
-    async fn drop_snapshots(&mut self, whole: usize) -> Result<()> {
+    pub async fn drop_snapshots(&mut self, whole: usize) -> Result<()> {
         let listed = self.api().list("vm_snapshot_list @vm").await?;
         for number in (whole..self.site().snapshots.len()).rev() {
             if listed.iter().any(|it| it["name"] == format!("s{number}")) {

@@ -95,13 +95,15 @@ impl Run<'_> {
                 nic["network"] = json!(ANY);
             }
         }
-        let held = self.site().held();
         let state = &mut self.sites[0].state;
         for store in STORES {
             if !self.kept.contains(&text(&state.firmware[store])) {
                 state.firmware[store] = json!(ANY);
             }
         }
+        self.drop_snapshots(self.snapshots_with_firmware()).await?;
+        let held = self.site().held();
+        let state = &mut self.sites[0].state;
         // A definition holds no secrets.
         state.vm["cloud_init"]["has_user_data"] = json!(false);
         state.vm["has_ovf_environment"] = json!(false);

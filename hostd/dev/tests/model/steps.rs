@@ -167,6 +167,9 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Snapshot, Save, Revert, RestoreConfiguration, RollBack("p2")],
     &[Snapshot, Save, Grow, RollBackUnnoticed], &[On("lun"), InsertDisk, SwapNames, Register],
     &[On("ceph"), MoveVolume(0), Save, MoveVolume(1), Behind("second"), RollBackUnnoticed],
+    &[On("lun"), Backup, RestoreInstantly, Register],
+    &[On("linked"), MoveVolume(0), Save, RestoreConfiguration, Snapshot, InsertDisk, RestoreAndRegister, Revert],
+    &[On("linked"), MoveVolume(0), Save, RestoreConfiguration, Snapshot, Register, Revert],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 
