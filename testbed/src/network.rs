@@ -13,12 +13,15 @@ use std::net::Ipv4Addr;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::net::{SendFlags, SocketAddrUnix};
 use tempfile::TempDir;
 
 use crate::machine::free_ports;
@@ -464,6 +467,8 @@ struct Port {
     socket: UnixDatagram,
     /// Where the other end of the cable listens, when it is plugged in.
     end: PathBuf,
+    /// Whether the last frame was dropped.
+    is_stalled: AtomicBool,
 }
 
 impl Switch {
@@ -515,9 +520,7 @@ impl Switch {
     }
 
     fn deliver(&self, to: usize, frame: &[u8]) {
-        let port = &self.ports[to];
-        // A machine that is off or does not listen loses what is for it, as with any switch.
-        let _ = port.socket.send_to(frame, &port.end);
+        self.ports[to].send(frame);
     }
 
     /// If there is trouble between these two: how late the next frame comes, or that it does not.
@@ -588,7 +591,18 @@ impl Port {
         Ok(Self {
             socket,
             end: theirs.to_owned(),
+            is_stalled: AtomicBool::new(false),
         })
+    }
+
+    /// Drops the frame if the machine is off or does not read. A booting machine reads nothing for
+    /// a long time, and waiting for it again would hold up all other traffic of the sender.
+    fn send(&self, frame: &[u8]) {
+        let mut flags = SendFlags::empty();
+        flags.set(SendFlags::DONTWAIT, self.is_stalled.load(Relaxed));
+        let sent = SocketAddrUnix::new(&self.end)
+            .and_then(|end| rustix::net::sendto(&self.socket, frame, flags, &end));
+        self.is_stalled.store(sent.is_err(), Relaxed);
     }
 }
 
@@ -599,6 +613,25 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_machine_that_reads_nothing_delays_the_sender_only_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let end = folder.path().join("theirs");
+        let machine = UnixDatagram::bind(&end).unwrap();
+        machine.set_nonblocking(true).unwrap();
+        let port = Port::open(&folder.path().join("ours"), &end).unwrap();
+        let began = Instant::now();
+        for _ in 0..1000 {
+            port.send(b"old");
+            assert!(began.elapsed() < 100 * SEND_WITHIN);
+        }
+        let mut frame = [0; 3];
+        while machine.recv(&mut frame).is_ok() {}
+        port.send(b"new");
+        machine.recv(&mut frame).unwrap();
+        assert!(frame == *b"new" && !port.is_stalled.load(Relaxed));
+    }
 
     #[test]
     fn a_frame_goes_to_its_card_once_that_was_heard_and_never_to_who_is_cut_off() {
