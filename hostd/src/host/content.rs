@@ -88,7 +88,8 @@ impl Content {
             let offset = offset.min(disk.len());
             disk.read_vec(offset, count.min(disk.len() - offset) as usize)
         })?;
-        if found != Contents::Vmfs && head.iter().chain(&tail).all(|byte| *byte == 0) {
+        let zeroes = vec![0_u8; len];
+        if found != Contents::Vmfs && head == zeroes && tail == zeroes {
             return Ok(Self::Blank);
         }
         let content = Self::classify(disk, sector, &head, &found);
