@@ -149,7 +149,10 @@ impl State {
         if let Some(vm) = self.vm(*vm) {
             let (restore, own) = (self.unconfirmed_restore.as_ref()?, self.definition(vm)?);
             // A restored pool can bring back a definition that is older than the configuration.
-            let is_older = stored.recoveries < own.recoveries && stored.revision < restore.revision;
+            // Its revision says nothing if it is from a cluster that had the VM before this one.
+            let restores = self.revision().saturating_sub(restore.revision) / LEAP;
+            let is_older = u64::from(stored.recoveries) + restores < u64::from(own.recoveries)
+                || (stored.recoveries < own.recoveries && stored.revision < restore.revision);
             if is_older || own.agrees_with(stored) {
                 return None;
             }
