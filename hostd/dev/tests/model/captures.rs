@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use crate::fields::Class;
-use crate::model::{ANY, State, items};
+use crate::model::{ANY, State, items, text};
 use crate::recovery::await_survey;
 use crate::run::{Refusal, Run, Site, accepted};
 use crate::sites::Link;
@@ -46,6 +46,7 @@ impl Run<'_> {
                 // A simulated VM merges no data.
                 self.stop().await?;
                 self.site().delete_snapshots().await?;
+                self.delete_unknown_branches().await?;
             }
             (Step::CloneVm, ..) => {
                 self.stop().await?;
@@ -126,6 +127,22 @@ impl Run<'_> {
             "delete @vm side",
         ] {
             (self.send_revert(&format!("vm_snapshot_{line}"), Value::Null)).await?;
+        }
+        Ok(())
+    }
+
+    /// A deleted snapshot stays listed while a branch that the cluster does not know rests on it.
+    async fn delete_unknown_branches(&self) -> Result<()> {
+        let api = self.api();
+        while let Some(left) = api.list("vm_snapshot_list @vm").await?.pop() {
+            let line = format!("vm_snapshot_delete @vm {}", text(&left["name"]));
+            let refusal = api.call(&line).await.err();
+            ensure!(refusal.is_some(), "a deleted snapshot is not merged");
+            let is_layer = |it: &Value| it["kind"] == "unknown_layer";
+            while let Some(layer) = await_survey(api).await?.into_iter().find(is_layer) {
+                (api.send("survey_delete", json!({"id": layer["id"]}))).await?;
+            }
+            api.call(&line).await?;
         }
         Ok(())
     }

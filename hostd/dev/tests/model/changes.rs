@@ -451,6 +451,9 @@ impl Run<'_> {
         let api = self.api().within("@shop")?;
         api.send("project_move @hr", json!({"objects": objects}))
             .await?;
+        // The backup of a deleted VM stays in its project, which now lacks its security groups.
+        let vm = self.api().id("@vm").to_owned();
+        self.site().backup.take_if(|it| it.1 != vm);
         let (held, state) = (self.site().held(), self.state());
         state.vm["project"] = json!("@hr");
         for volume in state.attached().into_iter().chain(held) {

@@ -170,6 +170,8 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[On("lun"), Backup, RestoreInstantly, Register],
     &[On("linked"), MoveVolume(0), Save, RestoreConfiguration, Snapshot, InsertDisk, RestoreAndRegister, Revert],
     &[On("linked"), MoveVolume(0), Save, RestoreConfiguration, Snapshot, Register, Revert],
+    &[Save, RestoreConfiguration, Backup, Save, RestoreInstantly, RollBack("p1"), Register, Save, RestoreAndRegister],
+    &[Snapshot, Save, Snapshot, Snapshot, RestoreConfiguration, Revert, DeleteSnapshots],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
 ];
 

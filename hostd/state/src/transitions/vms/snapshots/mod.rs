@@ -320,7 +320,10 @@ fn deletes(state: &State, snapshot: &SnapshotRecord) -> Result<(), Refused> {
                     "several branches of the snapshot tree depend on snapshot `{}`",
                     snapshot.name
                 ),
-                "delete its descendants until only one branch remains",
+                match snapshot.hidden {
+                    true => "delete the unknown layers among the findings of the storage survey",
+                    false => "delete its descendants until only one branch remains",
+                },
             ));
         }
     }
