@@ -70,7 +70,16 @@ async fn figures_of_a_host_loss_during_a_nightly_backup() -> Result<()> {
             it.backup_jobs().next().map_or(goal, |_| stored(it))
         })
         .await?;
-        note(format!("{} backups", cluster.hosts[0].read_state(stored)?));
+        let done = cluster.hosts[0].read_state(|state| {
+            let done = state.backups().filter(|it| it.stored.is_some());
+            Vec::from_iter(done.map(|it| it.vm))
+        })?;
+        note(format!("{} backups", done.len()));
+        // Each simulated VM would keep seven more files open in this one process.
+        for host in &cluster.hosts[..hosts - 1] {
+            let launcher = host.launcher()?;
+            done.iter().for_each(|vm| launcher.close_disks(*vm));
+        }
     }
     let causes = |it: &State| Vec::from_iter(it.backups().filter_map(|it| it.condition.clone()));
     let failed = cluster.hosts[0].read_state(causes)?;

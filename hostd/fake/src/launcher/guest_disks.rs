@@ -216,6 +216,13 @@ impl FakeLauncher {
         self.as_guest(vm, volume, |disk| extents::read(disk, offset, to))
     }
 
+    /// Frees the descriptors of a VM's disk layer, which a real VM has in its own process.
+    pub fn close_disks(&self, vm: VmId) {
+        if let Some(process) = lock(&self.shared.table).vms.get_mut(&vm) {
+            process.guest_disks.close();
+        }
+    }
+
     fn as_guest(
         &self,
         vm: VmId,
