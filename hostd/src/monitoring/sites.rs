@@ -103,7 +103,7 @@ fn of_replica(replica: &Replica, vm: &str, phase: Option<VmPhase>) -> Vec<Alert>
     let is_orphan = replica.role == ReplicaRole::Standby && replica.peer_role.is_none();
     if is_orphan {
         let problem = format!("is no longer replicated by site `{site}`");
-        let hint = "protect it there again, or delete the standby with `lqx site release`";
+        let hint = "replicate it from there again, or delete the standby with `lqx site release`";
         raise("replication_failed", Warning, problem, hint);
     } else if let Some(Condition { cause, next, .. }) = &replica.condition {
         let problem = format!("could not be replicated with site `{site}`: {cause}");
