@@ -147,27 +147,32 @@ impl<A: Agreed, L, V: Pools, I, N> SpaceReconciler<A, L, V, I, N> {
         if let Some(change) = change {
             self.agreed.report(Command::Storage { change }).await?;
         }
-        self.find_stray_states(storage).await
+        find_stray_states(&self.agreed, pools, storage).await
     }
+}
 
-    async fn find_stray_states(&self, storage: Storage) -> Result<(), RoundError> {
-        let pool = storage.pool();
-        let since = self.agreed.read(|state| {
-            let is_due = state.has(Feature::FilesLocation) && state.state_pool(pool) == pool;
-            is_due.then_some(state.revision())
-        });
-        let Some(since) = since else { return Ok(()) };
-        let listed = self.hands.volumes.firmware_states(pool).await?;
-        if let Some(found) = (self.agreed).read(|it| it.changed_strays(storage, &listed, since)) {
-            let change = StorageChange::StrayStates {
-                storage,
-                found,
-                since,
-            };
-            self.agreed.report(Command::Storage { change }).await?;
-        }
-        Ok(())
+/// Reports the UEFI variables and TPM states that a storage has, but their VMs do not use.
+pub(super) async fn find_stray_states(
+    agreed: &impl Agreed,
+    pools: &impl Pools,
+    storage: Storage,
+) -> Result<(), RoundError> {
+    let pool = storage.pool();
+    let since = agreed.read(|state| {
+        let is_due = state.has(Feature::FilesLocation) && state.state_pool(pool) == pool;
+        is_due.then_some(state.revision())
+    });
+    let Some(since) = since else { return Ok(()) };
+    let listed = pools.firmware_states(pool).await?;
+    if let Some(found) = agreed.read(|it| it.changed_strays(storage, &listed, since)) {
+        let change = StorageChange::StrayStates {
+            storage,
+            found,
+            since,
+        };
+        agreed.report(Command::Storage { change }).await?;
     }
+    Ok(())
 }
 
 impl<A, L, V, I, N> Reconciler for SpaceReconciler<A, L, V, I, N>

@@ -9,8 +9,9 @@ use futures_util::future::join_all;
 use hostd_state::State;
 use hostd_state::space::Storage;
 use hostd_state::survey::{Listing, SurveyChange};
-use tracing::info;
+use tracing::{info, warn};
 
+use super::space::find_stray_states;
 use super::{Agreed, Hands, IDLE, Reconciler, RoundError};
 use crate::storage::passes;
 use crate::storage::pools::Pools;
@@ -41,6 +42,12 @@ impl<A: Agreed, L, V: Pools, I, N> SurveyReconciler<A, L, V, I, N> {
             Err(fault) if passes(&fault) => return Ok(RETRY),
             Err(_) if known.is_some() => return Ok(IDLE),
             Err(fault) => listing.problem = Some(fault.cause),
+        }
+        // The periodic search could take a minute, and skips a VM whose move is being retried.
+        if listing.problem.is_none()
+            && let Err(error) = find_stray_states(&self.agreed, &self.hands.volumes, storage).await
+        {
+            warn!(?storage, %error, "could not search for unused firmware state");
         }
         listing.since = since;
         let change = SurveyChange::Listed { storage, listing };
