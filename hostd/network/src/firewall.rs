@@ -123,6 +123,7 @@ impl Firewall {
         let (mut bridge, mut inet) = (Table::default(), Table::default());
         spoofing::render(plan, &mut bridge);
         groups::render(plan, &mut bridge);
+        groups::render_overlay_ports(plan, &mut bridge);
         host::render(plan, &mut inet);
         uplinks::render(plan, &mut bridge, &mut inet);
         tracking::render(plan, &mut bridge, &mut inet);

@@ -99,6 +99,28 @@ pub(super) fn render(plan: &FirewallPlan, table: &mut Table) {
     }
 }
 
+/// Isolates the tap of a filtered NIC that has moved to an overlay until it has left its bridge.
+pub(super) fn render_overlay_ports(plan: &FirewallPlan, table: &mut Table) {
+    let ports = plan.policy.ports.iter().filter(|port| {
+        port.hosts.contains(&plan.host)
+            && !plan.networks.contains_key(&port.network)
+            && (port.anti_spoofing || !port.groups.is_empty())
+    });
+    let names = Vec::from_iter(ports.map(|port| format!("\"{}\"", port.name())));
+    if names.is_empty() {
+        return;
+    }
+    for (hook, interface) in [("prerouting", "iifname"), ("postrouting", "oifname")] {
+        table.chain(
+            &format!("overlay_{hook}"),
+            &[
+                format!("type filter hook {hook} priority -360;"),
+                format!("{interface} {} drop", set(&names)),
+            ],
+        );
+    }
+}
+
 fn port_rules(port: &Port, side: &str) -> Vec<String> {
     let mut rules = vec!["ct direction reply accept".to_owned()];
     for id in port.groups.iter().map(|group| group.0.simple()) {

@@ -288,3 +288,19 @@ fn a_change_loads_only_its_chains_and_equals_a_replacement() {
     lab.apply();
     assert!(rules(&lab).iter().any(|it| it.contains(&untouched)));
 }
+
+#[test]
+fn a_nic_that_moves_to_an_overlay_is_not_exposed_on_its_bridge() {
+    let Some(mut lab) = Lab::new(Backend::Bridge, 1) else {
+        return;
+    };
+    let [server, other] = [0, 0].map(|host| lab.add_guest(host, 0));
+    lab.group(0, &[rule(Ingress, Tcp, (22, 22), Remote::Any)]);
+    lab.apply();
+    passes(|| other.tcp(&server, "10.0.0.2:22"));
+    // The plan has only the networks on bridges. The tap has not left its bridge yet.
+    lab.port(0).network = api::ids::NetworkId::mint();
+    lab.apply();
+    assert!(!other.tcp(&server, "10.0.0.2:23"));
+    assert!(!server.tcp(&other, "10.0.0.3:23"));
+}
