@@ -173,7 +173,7 @@ where
 {
     let on = (agreed, host, hands);
     let pools = agreed.read(|state| state.pools().map(|pool| pool.id).collect::<Vec<_>>());
-    let mounts = reconciler!(on, pools::PoolReconciler[alone, settled]);
+    let mounts = reconciler!(on, pools::PoolReconciler[alone, failing, settled]);
     let mut rounds = vec![
         reconciler!(on, leases::LeaseReconciler).round().await,
         reconciler!(on, images::ImageReconciler[settled])
@@ -276,7 +276,7 @@ impl Reconcilers {
         all.start("lost locks", locks);
         let revocations = nfs_locks::LockReconciler::new(agreed.clone(), host);
         all.drive(revocations, changes());
-        let pools = reconciler!(on, pools::PoolReconciler[alone, settled]);
+        let pools = reconciler!(on, pools::PoolReconciler[alone, failing, settled]);
         all.drive(pools, changes());
         let space = reconciler!(on, space::SpaceReconciler[measured]);
         all.drive(space, changes());

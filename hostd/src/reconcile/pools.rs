@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::ids::{HostId, PoolId, TaskId, VmId};
-use api::pools::{Medium, PoolPhase, PoolStatus};
+use api::pools::{Medium, PoolKind, PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
 use futures_util::future::join_all;
 use hostd_state::pools::PoolRecord;
@@ -35,6 +35,8 @@ const LOOK: Duration = Duration::from_secs(5);
 const PATIENCE: Duration = Duration::from_secs(60);
 /// And for so long if no host reached it meanwhile: when their server is back, some find it minutes later than others.
 const PATIENCE_AFTER_ALL: Duration = Duration::from_secs(600);
+/// How long the probes of a new replicated pool may fail before its creation does.
+const CREATION_RETRIES: Duration = Duration::from_secs(120);
 
 /// Wanted pools and what is mounted.
 #[derive(Debug)]
@@ -43,6 +45,8 @@ pub struct PoolReconciler<A, L, V, I, N> {
     pub(super) host: HostId,
     pub(super) hands: Arc<Hands<L, V, I, N>>,
     pub(super) alone: Alone,
+    /// When the probes of a new replicated pool began to fail.
+    pub(super) failing: Mutex<Option<(PoolId, Instant)>>,
     /// The healthy file pools at their last probe, and whether each excludes old releases.
     pub(super) settled: Settled<Vec<(WantedPool, bool)>>,
 }
@@ -121,6 +125,17 @@ fn news(want: &WantedPool, outcome: Result<(), Fault>) -> Option<Report> {
     }
 }
 
+/// Whether to probe again instead of reporting a failure, which would remove a new replicated pool.
+/// Its daemons have just started, and a busy host can miss them once.
+fn is_retried(failing: &Mutex<Option<(PoolId, Instant)>>, want: &WantedPool, now: Instant) -> bool {
+    if want.phase != PoolPhase::Creating || !matches!(want.plan.kind, PoolKind::Replicated(_)) {
+        return false;
+    }
+    let mut failing = failing.lock().unwrap_or_else(PoisonError::into_inner);
+    failing.take_if(|(pool, _)| *pool != want.plan.pool);
+    now < failing.get_or_insert((want.plan.pool, now)).1 + CREATION_RETRIES
+}
+
 /// Whether a change in the measurements is worth a log entry.
 fn differs(old: &PoolStatus, new: &PoolStatus) -> bool {
     old.used_percent() != new.used_percent()
@@ -180,10 +195,9 @@ where
             Step::Ensure(want) => {
                 let pool = want.plan.pool;
                 let outcome = self.hands.volumes.ensure_pool(want.plan.clone()).await;
-                if outcome
-                    .as_ref()
-                    .is_err_and(|fault| fault.code == CONNECTING)
-                {
+                if outcome.as_ref().is_err_and(|fault| {
+                    fault.code == CONNECTING || is_retried(&self.failing, &want, Instant::now())
+                }) {
                     return Ok(());
                 }
                 // Read first, so that the end of a change does not precede its measurements.
@@ -362,7 +376,6 @@ pub(super) async fn drive_volumes<A, L, V, I, N>(
 mod tests {
     use super::*;
     use crate::vms::fault;
-    use api::pools::PoolKind;
 
     fn pool(phase: PoolPhase) -> WantedPool {
         let kind = PoolKind::Nfs {
@@ -415,6 +428,24 @@ mod tests {
         assert!(!lost(70, &pool, false) && !lost(80, &nowhere, false));
         assert!(!lost(300, &nowhere, false) && !lost(301, &pool, false));
         assert!(!lost(899, &pool, false) && lost(900, &pool, false));
+    }
+
+    #[test]
+    fn only_a_new_replicated_pool_is_probed_again_and_only_for_two_minutes() {
+        let (failing, begin) = (Mutex::default(), Instant::now());
+        let retried = |seconds, pool: &WantedPool| {
+            is_retried(&failing, pool, begin + Duration::from_secs(seconds))
+        };
+        let replicated = |phase| {
+            let mut want = pool(phase);
+            want.plan.kind = PoolKind::Replicated(Default::default());
+            want
+        };
+        assert!(!retried(0, &pool(PoolPhase::Creating)));
+        assert!(!retried(0, &replicated(PoolPhase::Ready)));
+        let first = replicated(PoolPhase::Creating);
+        assert!(retried(10, &first) && retried(129, &first) && !retried(130, &first));
+        assert!(retried(200, &replicated(PoolPhase::Creating)));
     }
 
     #[test]
