@@ -67,7 +67,7 @@ binaries: $(DASHBOARD) ## Build hostd, init, lqx, the guest agent and the build 
 # The Windows guest agent needs a cross-compiler, so only releases and the full test tier include it.
 WINDOWS_TARGET := x86_64-pc-windows-gnu
 WINDOWS_AGENT := $(CURDIR)/target/$(WINDOWS_TARGET)/release/lqx-agent.exe
-WINDOWS ?= $(if $(filter release $(if $(ONLY),,test-full),$(MAKECMDGOALS)),1)
+WINDOWS ?= $(if $(filter buildroot,$(BASE))$(filter release $(if $(ONLY),,test-full),$(MAKECMDGOALS)),1)
 ifeq ($(WINDOWS),1)
 export LQX_WINDOWS_AGENT := $(WINDOWS_AGENT)
 rootfs uki iso disk pxe images: agent-windows
@@ -94,8 +94,11 @@ else ifneq ($(BASE),debian)
 $(error BASE must be debian or buildroot, not "$(BASE)")
 endif
 
-# Smaller than the default, LZ4, but slower to build and to boot under emulation.
-release: IMAGE += --compression zstd
+# zstd is smaller than the default, LZ4, but slower to build and to boot under emulation. Every
+# target on the release base uses it, so that the tests boot the files that we ship.
+ifneq ($(filter buildroot,$(BASE))$(filter release,$(MAKECMDGOALS)),)
+IMAGE += --compression zstd
+endif
 
 buildroot: packages binaries ## Build the release base (BUILDROOT=path); other targets use it with BASE=buildroot
 	buildroot-external/build.sh "$(BUILDROOT)" "$(LQX_BUILDROOT_OUTPUT)" "$(BUILDROOT_CONFIG)"
@@ -103,7 +106,7 @@ buildroot: packages binaries ## Build the release base (BUILDROOT=path); other t
 guest: binaries ## Build the demo guest: dist/guest/
 	$(IMAGE) guest
 
-rootfs: binaries ## Build the kernel and initramfs for direct boot: dist/vmlinux, dist/initrd.lz4
+rootfs: binaries ## Build the kernel and initramfs for direct boot: dist/vmlinux, dist/initrd.*
 	$(IMAGE) rootfs
 
 keys: binaries ## Create the signing keys unless they exist (LQX_KEYS=keys)

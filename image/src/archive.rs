@@ -91,7 +91,7 @@ pub(crate) fn write_after(
             .arg(&plain)
             .arg(&packed))?,
         Compression::Zstd => run(tool("zstd")
-            .args(["-q", "-T1", "-15"])
+            .args(["-q", "-T1", "-19"])
             .arg(&plain)
             .arg("-o")
             .arg(&packed))?,
@@ -117,7 +117,7 @@ pub fn append_programs(
     write_cpio(programs, plain.as_file())?;
     let level = match compression {
         Compression::Lz4 => "-1",
-        Compression::Zstd => "-15",
+        Compression::Zstd => "-19",
     };
     let packed = run(tool("zstd").args(["-qc", "-T1", level]).arg(plain.path()))?;
     *initrd = crate::uki::terminated(std::mem::take(initrd));

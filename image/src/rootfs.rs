@@ -54,10 +54,14 @@ pub fn os_release(version: &str) -> String {
 pub fn build(paths: &Paths, base: &BaseSystem, recipe: &Recipe) -> Result<Rootfs> {
     fs::create_dir_all(&paths.dist)
         .with_context(|| format!("creating {}", paths.dist.display()))?;
-    let suffix = match recipe.compression {
-        Compression::Lz4 => "lz4",
-        Compression::Zstd => "zst",
+    let (suffix, other) = match recipe.compression {
+        Compression::Lz4 => ("lz4", "initrd.zst"),
+        Compression::Zstd => ("zst", "initrd.lz4"),
     };
+    // It would belong to an earlier kernel and daemon.
+    if paths.dist.join(other).exists() {
+        fs::remove_file(paths.dist.join(other))?;
+    }
     let (hostd, init) = (paths.binaries.join("hostd"), paths.binaries.join("init"));
     for program in [&hostd, &init] {
         check_static(program)?;

@@ -44,6 +44,11 @@ pub fn dist(name: &str) -> Result<PathBuf> {
     bail!("{} is missing: `make {verb}` builds it", file.display())
 }
 
+/// The built image's initramfs.
+pub fn initrd() -> Result<PathBuf> {
+    dist("initrd.zst").or_else(|_| dist("initrd.lz4"))
+}
+
 /// A program that cargo built into the same directory as the running one.
 pub(crate) fn sibling_program(name: &str) -> Result<PathBuf> {
     let file = env::current_exe()?.with_file_name(name);
@@ -63,11 +68,12 @@ pub struct GuestKernel {
 }
 
 impl GuestKernel {
-    /// `LQX_RUNNER_KERNEL` and `LQX_RUNNER_MODULES`, else the kernel of the image: `dist/vmlinux` and the package's modules
-    /// where `image` unpacked them in the cache.
+    /// `LQX_RUNNER_KERNEL` and `LQX_RUNNER_MODULES`, or else Debian's kernel, which is the image's
+    /// on the Debian base.
     pub fn find() -> Result<Self> {
         let kernel = match env::var_os("LQX_RUNNER_KERNEL") {
             Some(path) => PathBuf::from(path),
+            None if buildroot::selected_output().is_some() => Self::debian()?.kernel,
             None => dist("vmlinux")?,
         };
         let modules = match env::var_os("LQX_RUNNER_MODULES") {
@@ -75,6 +81,32 @@ impl GuestKernel {
             None => modules_of(&kernel)?,
         };
         Ok(Self { kernel, modules })
+    }
+
+    /// Debian's generic kernel, with its `vmlinuz` beside it. Unlike Buildroot's, it has the drivers
+    /// for all devices of a VM.
+    pub fn debian() -> Result<Self> {
+        let root = PackageSet::KERNEL.unpack(&Paths::new(&repository()))?.root;
+        let mut releases = root.join("lib/modules").read_dir()?;
+        let release = releases.next().context("no kernel")??;
+        let unpacked = root.file_name().context("no package directory")?;
+        let folder = cache().join("debian-kernel").join(unpacked);
+        if !folder.is_dir() {
+            std::fs::create_dir_all(cache().join("debian-kernel"))?;
+            let work = tempfile::tempdir_in(cache().join("debian-kernel"))?;
+            let compressed = root.join(format!("boot/vmlinuz-{}", release.file_name().display()));
+            std::fs::copy(&compressed, work.path().join("vmlinuz"))?;
+            image::kernel::extract(&compressed, &work.path().join("vmlinux"))?;
+            // Another test may have been faster.
+            std::fs::rename(work.path(), &folder).or_else(|error| match folder.is_dir() {
+                true => Ok(()),
+                false => Err(error),
+            })?;
+        }
+        Ok(Self {
+            kernel: folder.join("vmlinux"),
+            modules: release.path(),
+        })
     }
 }
 

@@ -40,7 +40,7 @@ pub const HELP: &str = "\
 kvm-runner PROGRAM [ARGUMENT...]   run PROGRAM in a guest with /dev/kvm; forward its output and exit status
 kvm-runner --prepare               only create the saved guest
 
-  LQX_RUNNER_KERNEL    ELF vmlinux or bzImage (default: dist/vmlinux)
+  LQX_RUNNER_KERNEL    ELF vmlinux or bzImage (default: Debian's kernel)
   LQX_RUNNER_MODULES   the kernel's lib/modules/RELEASE (default: where `make uki` unpacked it)
   LQX_RUNNER_MEMORY    guest memory in MiB (default: 4096)
   LQX_RUNNER_TIMEOUT   time limit in seconds (default: 900); the exit status on timeout is 124

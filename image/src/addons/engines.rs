@@ -40,15 +40,15 @@ pub(super) fn build(
     eprintln!("building the engines file system");
     let root = dir.join(ROOT);
     write_directory(&tree(packages, contents)?, &root)?;
-    let level = match compression {
-        Compression::Lz4 => "6",
-        Compression::Zstd => "19",
+    let (level, block) = match compression {
+        Compression::Lz4 => ("6", "128K"),
+        Compression::Zstd => ("19", "1M"),
     };
     // SOURCE_DATE_EPOCH fixes the timestamps. Without an export table, a sandbox that sees one
     // directory cannot open the others by file handle.
     run(tool("mksquashfs")
         .args([root, dir.join(IMAGE)])
-        .args(["-comp", "zstd", "-Xcompression-level", level])
+        .args(["-comp", "zstd", "-Xcompression-level", level, "-b", block])
         .args([
             "-all-root",
             "-root-mode",

@@ -8,7 +8,7 @@ use api::images::{ImageFormat, ImageKind};
 use api::users::Secret;
 
 use super::machine::{Cpu, Machine, MachineConfig};
-use crate::artifacts::dist;
+use crate::artifacts::{self, dist};
 use crate::console::Facts;
 use crate::expect::{eventually, secs};
 use crate::guest::{self, GuestConsole};
@@ -26,7 +26,7 @@ pub(crate) fn boots_and_runs_a_vm(cpu: Cpu) -> Result<()> {
     let config = MachineConfig {
         cpu,
         kernel: &dist("vmlinux")?,
-        initrd: &dist("initrd.lz4")?,
+        initrd: &artifacts::initrd()?,
         arguments: &lab::direct_arguments(&disk)?,
         disk: &disk,
         https_port: Some(port),

@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::RAFT_ARGUMENTS;
 use crate::accel::KERNEL_ARGUMENTS;
-use crate::artifacts::{GuestKernel, dist};
+use crate::artifacts::{self, dist, modules_of};
 use crate::initramfs::Initramfs;
 use crate::machine::{Boot, MachineConfig};
 use crate::modules::Modules;
@@ -19,7 +19,7 @@ const HELPER_MODULES: &[&str] = &["virtio_pci", "virtio_console"];
 /// The configuration of a machine that boots an installed disk with kernel and initramfs handed over, and our helper.
 /// `folder` gets the joined initramfs.
 pub fn direct(folder: &Path, disk: &Path) -> Result<MachineConfig> {
-    let boot = direct_boot(&folder.join("initrd"), &dist("initrd.lz4")?, disk)?;
+    let boot = direct_boot(&folder.join("initrd"), &artifacts::initrd()?, disk)?;
     let mut config = MachineConfig::new("appliance", boot).disk(disk);
     config.agent = true;
     Ok(config)
@@ -56,7 +56,7 @@ fn helper_archive() -> Result<Vec<u8>> {
     }
     archive.console()?;
     archive.copy("lab-agent", 0o755, &runner::agent_binary()?)?;
-    let modules = Modules::read(&GuestKernel::find()?.modules)?;
+    let modules = Modules::read(&modules_of(&dist("vmlinux")?)?)?;
     for (number, file) in modules.closure(HELPER_MODULES).iter().enumerate() {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         archive.copy(&format!("lab/modules/{number:03}-{name}"), 0o644, file)?;

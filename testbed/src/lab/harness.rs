@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use super::Lab;
 use crate::agent::client::Agent;
-use crate::artifacts::dist;
+use crate::artifacts::{dist, initrd};
 use crate::expect::secs;
 use crate::needs;
 
@@ -84,7 +84,6 @@ fn all_there() -> Result<()> {
     }
     for file in [
         "vmlinux",
-        "initrd.lz4",
         "limiquantix.iso",
         "limiquantix.raw",
         "guest/vmlinuz",
@@ -92,7 +91,7 @@ fn all_there() -> Result<()> {
     ] {
         dist(file)?;
     }
-    Ok(())
+    initrd().map(drop)
 }
 
 impl Lab {

@@ -13,7 +13,7 @@ use super::{
     Appliance, BOOT, INITRD, KERNEL, NETWORK, RAFT_ARGUMENTS, SUBNET, direct, hexadecimal,
 };
 use crate::accel::{Accelerator, KERNEL_ARGUMENTS};
-use crate::artifacts::{cache, dist};
+use crate::artifacts::{cache, dist, initrd};
 use crate::expect::secs;
 use crate::{media, runner};
 
@@ -93,12 +93,15 @@ fn key() -> Result<String> {
     let agent = runner::agent_binary()?;
     let files = [
         "vmlinux",
-        "initrd.lz4",
         "limiquantix.raw",
         "guest/vmlinuz",
         "guest/initrd",
     ];
-    for path in files.iter().map(|name| dist(name)).chain([Ok(agent)]) {
+    for path in files
+        .iter()
+        .map(|name| dist(name))
+        .chain([initrd(), Ok(agent)])
+    {
         let path = path?;
         let about = fs::metadata(&path)?;
         hash.update(format!("{path:?} {} {:?}", about.len(), about.modified()?));

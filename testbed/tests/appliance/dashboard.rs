@@ -1,15 +1,12 @@
 //! The embedded dashboard in a real browser, and the history of a real guest.
 
-use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use api::images::ImageKind;
 use api::monitoring::History;
 use api::vms::VmPhase;
-use image::base::packages::PackageSet;
-use image::paths::Paths;
-use testbed::artifacts::{GuestKernel, repository};
+use testbed::artifacts::GuestKernel;
 use testbed::browser::playwright;
 use testbed::expect::secs;
 use testbed::guest::{GuestConsole, LOAD_DRIVERS, demonstration_with_disk, initramfs_with, start};
@@ -19,7 +16,7 @@ use testbed::modules::Modules;
 #[test]
 fn the_wizard_creates_a_vm_with_working_consoles() -> Result<()> {
     lab_test("the_wizard_creates_a_vm", async |lab| {
-        let (kernel, initrd) = (kernel_with_display(lab.file("kernel"))?, lab.file("initrd"));
+        let (kernel, initrd) = (GuestKernel::debian()?, lab.file("initrd"));
         std::fs::write(&initrd, initramfs_with_display(&kernel)?)?;
         let host = lab.prepared().await?;
         host.upload("kernel", ImageKind::Kernel, &kernel.kernel)
@@ -72,18 +69,6 @@ fn guest_load_is_recorded_and_survives_a_host_shutdown() -> Result<()> {
         ensure!(shows_load(&history), "{history:?}");
         Ok(())
     })
-}
-
-/// Extracts Debian's generic kernel to `kernel`. Neither the demo guest's kernel nor Buildroot's
-/// has a driver for the VM's display.
-fn kernel_with_display(kernel: PathBuf) -> Result<GuestKernel> {
-    let root = PackageSet::KERNEL.unpack(&Paths::new(&repository()))?.root;
-    let mut releases = root.join("lib/modules").read_dir()?;
-    let release = releases.next().context("no kernel")??;
-    let compressed = format!("boot/vmlinuz-{}", release.file_name().display());
-    image::kernel::extract(&root.join(compressed), &kernel)?;
-    let modules = release.path();
-    Ok(GuestKernel { kernel, modules })
 }
 
 fn initramfs_with_display(kernel: &GuestKernel) -> Result<Vec<u8>> {

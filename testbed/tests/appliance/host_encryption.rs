@@ -16,7 +16,7 @@ use api::users::Secret;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use testbed::accel::KERNEL_ARGUMENTS;
-use testbed::artifacts::dist;
+use testbed::artifacts::{self, dist};
 use testbed::expect::{eventually, secs};
 use testbed::lab::{Appliance, BOOT, Lab, direct, lab_test_within};
 use testbed::lqx::Lqx;
@@ -69,7 +69,7 @@ fn install(lab: &Lab, disk: &Path) -> Result<()> {
     )?;
     let boot = Boot::Direct {
         kernel: dist("vmlinuz")?,
-        initrd: dist("initrd.lz4")?,
+        initrd: artifacts::initrd()?,
         arguments: format!(
             "{} {KERNEL_ARGUMENTS} lqx.allow_bios=1",
             image::uki::COMMAND_LINE

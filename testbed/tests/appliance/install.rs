@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use api::ErrorCode;
 use api::system::Mode;
 use testbed::accel::KERNEL_ARGUMENTS;
-use testbed::artifacts::dist;
+use testbed::artifacts::{self, dist};
 use testbed::console::Facts;
 use testbed::expect::{eventually, secs};
 use testbed::lab::{Appliance, BOOT, Lab, lab_test, lab_test_within};
@@ -170,7 +170,7 @@ fn from_network_with(
 ) -> Result<Machine> {
     let boot = Boot::Direct {
         kernel: dist("vmlinux")?,
-        initrd: dist("initrd.lz4")?,
+        initrd: artifacts::initrd()?,
         arguments: format!(
             "{} {KERNEL_ARGUMENTS} {arguments}",
             image::uki::COMMAND_LINE

@@ -18,7 +18,7 @@ use api::migration::{BANDWIDTH_MIN, EvacuationMethod, MigrationPhase};
 use api::snapshots::SnapshotCreate;
 use api::tasks::TaskPhase;
 use testbed::accel::KERNEL_ARGUMENTS;
-use testbed::artifacts::dist;
+use testbed::artifacts;
 use testbed::cluster::hosts_up;
 use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, Lab, RAFT_ARGUMENTS, direct_boot, lab_test, lab_test_within};
@@ -174,7 +174,7 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         let updated = &mut fixture.lab.appliances()[0];
         let disk = updated.machine.disk()?;
         updated.machine.cut_power()?;
-        updated.switch_on_with(direct_boot(&initrd, &dist("initrd.lz4")?, &disk)?)?;
+        updated.switch_on_with(direct_boot(&initrd, &artifacts::initrd()?, &disk)?)?;
         updated.ready(BOOT).await?;
         hosts_up(updated, 2).await?;
         fixture.api = updated.api.clone();
