@@ -43,6 +43,11 @@ impl Lqx {
         Self { program, ..self }
     }
 
+    /// Uses another configuration file, for another cluster.
+    pub fn with_config(self, config: PathBuf) -> Self {
+        Self { config, ..self }
+    }
+
     /// Ends each later command with status 124 after this time, because it waits for its task.
     pub fn set_limit(&mut self, limit: Duration) {
         self.limit = Some(limit);

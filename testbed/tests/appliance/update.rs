@@ -1,6 +1,7 @@
 //! Hosts that get another version, the way their administrators give it to them.
 
 mod automation;
+mod paired_site;
 mod released;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,7 +12,7 @@ use api::names::Ref;
 use api::users::{Role, Secret, UserCreate};
 use api::vms::{BootSpec, MachineType};
 use testbed::accel::KERNEL_ARGUMENTS;
-use testbed::artifacts::dist;
+use testbed::artifacts;
 use testbed::cluster::{all_up, all_vote, three_of, upload_guest};
 use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, demonstration, start};
@@ -110,7 +111,7 @@ fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
             let updated = lab.appliances().get_mut(number).context("not three")?;
             let disk = updated.machine.disk()?;
             updated.machine.cut_power()?;
-            updated.switch_on_with(direct_boot(&initrd, &dist("initrd.lz4")?, &disk)?)?;
+            updated.switch_on_with(direct_boot(&initrd, &artifacts::initrd()?, &disk)?)?;
             updated.ready(BOOT).await?;
             for appliance in lab.appliances() {
                 all_up(appliance).await?;

@@ -19,7 +19,7 @@ use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
 use testbed::expect::{eventually, secs};
 use testbed::guest::phase;
-use testbed::lab::{BOOT, Lab, lab_test_within};
+use testbed::lab::{BOOT, HostBuilder, Lab, lab_test_within};
 use testbed::lqx::Lqx;
 use testbed::release::{Older, Release};
 use testbed::san::{Protocol, San};
@@ -28,18 +28,19 @@ use testbed::{media, nfs};
 
 use super::arguments;
 use super::automation::Automation;
+use super::paired_site::PairedSite;
 use crate::shared_lun::fixture as shared_lun;
 use crate::steps::{Progress, reply, save_logs, shown};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Each pool has one VM of the same name, which starts on the host with this index. The playbook
-/// uses the first pool.
+/// uses the first pool. The VM `encrypted` uses NFS, and adds a paired site to the test.
 type Pools = [(&'static str, usize)];
-const SLOT: Range<u64> = 0..8;
+pub(super) const SLOT: Range<u64> = 0..8;
 // The stamps that a guest writes to that slot.
-const IN_SNAPSHOT: u64 = 1;
+pub(super) const IN_SNAPSHOT: u64 = 1;
 const IN_BACKUP: u64 = 2;
-const BEFORE_UPDATE: u64 = 3;
+pub(super) const BEFORE_UPDATE: u64 = 3;
 
 /// A VM as the release has left it.
 struct Prepared {
@@ -49,14 +50,14 @@ struct Prepared {
 }
 
 /// Connects to a guest, which then checks its journal and keeps writing it.
-async fn guest(api: &Client, vm: &str) -> Result<Verifier> {
+pub(super) async fn guest(api: &Client, vm: &str) -> Result<Verifier> {
     let mut guest = Verifier::open(api, vm).await?;
     guest.start_journal(0, secs(2)).await?;
     Ok(guest)
 }
 
 /// Checks a guest's memory, journal and slot, leaves it idle, and returns its boot ID.
-async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<u64> {
+pub(super) async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<u64> {
     let checked = async {
         let mut guest = guest(api, vm).await?;
         guest.verify().await?;
@@ -68,11 +69,12 @@ async fn expect(api: &Client, vm: &str, stamp: u64) -> Result<u64> {
 }
 
 /// Repeats a command that is refused until a host has caught up.
-async fn in_time(lqx: &Lqx, line: &str) -> Result<String> {
+pub(super) async fn in_time(lqx: &Lqx, line: &str) -> Result<String> {
     eventually(line, secs(240), async || Ok(Some(lqx.ends(0, line)?))).await
 }
 
-async fn wait_for_pool(api: &Client, name: &str) -> Result<()> {
+async fn wait_for_pool(api: &Client, vm: &str) -> Result<()> {
+    let name = if vm == "encrypted" { "nfs" } else { vm };
     if name == "local" {
         return Ok(());
     }
@@ -123,6 +125,10 @@ async fn create_storage(
     if has(pools, "nfs") {
         create_pool(&api, lqx, "nfs", &format!("--nfs {export}")).await?;
     }
+    if has(pools, "encrypted") {
+        let keys = lab.file("cluster.keys");
+        in_time(lqx, &format!("encryption init {}", keys.display())).await?;
+    }
     for (name, server) in servers {
         create_pool(&api, lqx, name, &server.options()).await?;
     }
@@ -154,8 +160,10 @@ async fn prepare(api: &Client, lqx: &Lqx, vm: &'static str, host: &Host) -> Resu
     let create = format!(
         "vm create {vm} {place} --disk {vm} --memory 64M --max-downtime 1000 --kernel kernel"
     );
-    if vm != "local" {
-        place += &format!(" --pool {vm}");
+    match vm {
+        "local" => {}
+        "encrypted" => place += " --pool nfs --encrypted",
+        _ => place += &format!(" --pool {vm}"),
     }
     in_time(lqx, &format!("volume create {vm} --size 64M {place}")).await?;
     in_time(lqx, &create).await?;
@@ -249,7 +257,7 @@ async fn check_backups(api: &Client, lqx: &Lqx, before: &Prepared) -> Result<()>
     let mut backups = vec![(back_up(lqx, vm)?, BEFORE_UPDATE)];
     writer.pause().await?;
     // A released backup has the same format in every kind of pool.
-    if matches!(vm, "san" | "replicated" | "nfs") {
+    if matches!(vm, "san" | "replicated" | "nfs" | "encrypted") {
         backups.push((before.backup.clone(), IN_BACKUP));
     }
     for (backup, stamp) in backups {
@@ -309,7 +317,11 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Poo
         media::blank(disk, DISK_BYTES_MIN)?;
     }
     progress.say(&format!("booting three hosts of {}", older.version));
-    let machines = lab.storage_hosts_with_firmware(&old.disk()?, &disks)?;
+    let host = HostBuilder::storage().firmware(&old.disk()?);
+    let mut builders = Vec::from_iter(disks.iter().map(|it| host.clone().disks(it)));
+    builders.extend(has(pools, "encrypted").then(|| PairedSite::host(older)));
+    let mut machines = lab.start_hosts(&builders)?;
+    let site_machine = machines.split_off(disks.len()).pop();
     let mut san = None;
     if has(pools, "san") {
         let san = san.insert(San::start(lab, &[(16 << 10, 512)])?);
@@ -319,7 +331,7 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Poo
     let api = lab.appliances()[0].api.clone();
     // Both programs share one configuration file.
     let mut current = Lqx::find(lab)?;
-    let mut released = Lqx::find(lab)?.with_program(released_lqx);
+    let mut released = Lqx::find(lab)?.with_program(released_lqx.clone());
     current.set_limit(secs(1000));
     released.set_limit(secs(1000));
     released.login(lab, 0)?;
@@ -341,6 +353,11 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Poo
         if vm == played {
             progress.step("playbook", automation.play("8M", 2)).await?;
         }
+    }
+    let mut site = None;
+    if let Some(machine) = site_machine {
+        let work = PairedSite::pair(lab, machine, &released, released_lqx);
+        site = Some(progress.step("paired site", work).await?);
     }
 
     for (vm, _) in pools {
@@ -375,6 +392,12 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Poo
     }
     let work = async { check_lists(&released, &current) };
     results.push(progress.step("lists", work).await);
+    if let Some(site) = &site {
+        let work = site.check_sent_points(&released);
+        results.push(progress.step("sent points", work).await);
+        let work = site.check_received_points(&api);
+        results.push(progress.step("received points", work).await);
+    }
     let errors = results.into_iter().filter_map(Result::err);
     let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
     if !errors.is_empty() {
@@ -404,6 +427,12 @@ fn run(name: &str, pools: &Pools) -> Result<()> {
 fn a_shared_lun_and_a_replicated_pool_take_the_update() -> Result<()> {
     // The replicated pool comes last, because its daemons slow the emulated hosts down.
     run("released_replicated", &[("san", 1), ("replicated", 2)])
+}
+
+#[test]
+#[ignore = "needs root and a built release"]
+fn encrypted_volumes_and_a_paired_site_survive_the_update() -> Result<()> {
+    run("released_paired", &[("nfs", 2), ("encrypted", 0)])
 }
 
 #[test]
