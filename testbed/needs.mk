@@ -128,6 +128,11 @@ minio.variables := LQX_MINIO=$(minio.targets)
 $(minio.targets):
 	$(call CONDA,minio-server)
 
+pgbench.targets := $(LQX_CACHE)/postgresql/bin/pgbench
+pgbench.variables := LQX_PGBENCH=$(pgbench.targets)
+$(pgbench.targets):
+	$(call CONDA,postgresql)
+
 # The OIDC provider needs Node.js 20.18. With an older one and no micromamba, its tests are skipped.
 NODE := $(LQX_CACHE)/node/bin/node
 node.targets = $(NODE_MODULES) $(shell { echo v20.18; node --version; } | sort -VC || ! command -v micromamba >/dev/null || echo $(NODE))

@@ -47,8 +47,14 @@ pub async fn three_of(lab: &mut Lab, machines: Vec<Machine>) -> Result<usize> {
 pub async fn form(lab: &mut Lab, machines: Vec<Machine>) -> Result<Vec<Host>> {
     let mut machines = machines.into_iter();
     let founder = Appliance::enrol(machines.next().context("no machine")?, BOOT).await?;
-    let (api, access) = (founder.api.clone(), founder.access.clone());
     lab.keep(founder)?;
+    grow(lab, machines.collect()).await
+}
+
+/// Joins booting machines to the cluster of the lab's last appliance. Returns all of its hosts.
+pub async fn grow(lab: &mut Lab, machines: Vec<Machine>) -> Result<Vec<Host>> {
+    let member = lab.appliance()?;
+    let (api, access) = (member.api.clone(), member.access.clone());
     for machine in machines {
         lab.keep(Appliance::join(machine, &invite(&api).await?, access.clone()).await?)?;
     }

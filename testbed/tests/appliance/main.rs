@@ -10,6 +10,7 @@ mod cluster;
 mod cluster_verify;
 mod console;
 mod dashboard;
+mod debian_install;
 mod dhcp;
 mod diagnostics;
 mod disaster;
