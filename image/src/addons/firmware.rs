@@ -79,7 +79,7 @@ fn compress(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to.parent().context("no parent directory")?)?;
     // The kernel's decoder does not support the default check, CRC64.
     let bytes = run(tool("xz")
-        .args(["-c", "-1", "-T1", "--check=crc32"])
+        .args(["-c", "-6", "-T1", "--check=crc32"])
         .arg(from))?;
     fs::write(to, bytes).with_context(|| format!("writing {}", to.display()))
 }
