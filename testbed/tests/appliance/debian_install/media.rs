@@ -20,7 +20,7 @@ const PACKAGE: &str = "debian-installer-13-netboot-amd64";
 const INSTALLER: &str = "usr/lib/debian-installer/images/13/amd64/text/debian-installer/amd64";
 
 /// Serves the files of this machine's Debian mirror. Packages are downloaded once, and indexes
-/// once per test.
+/// once per test, unless the cache has a replacement.
 #[derive(Clone)]
 pub struct Mirror {
     folder: PathBuf,
@@ -62,8 +62,9 @@ impl Mirror {
     fn file(&self, path: &str) -> Result<PathBuf> {
         let path = path.trim_start_matches('/');
         ensure!(!path.contains(".."), "`{path}` leaves the mirror");
-        let file = match path.starts_with("pool/") {
-            true => cache().join("debian-mirror").join(path),
+        let cached = cache().join("debian-mirror").join(path);
+        let file = match path.starts_with("pool/") || cached.is_file() {
+            true => cached,
             false => self.folder.join(path),
         };
         if !file.is_file() {
