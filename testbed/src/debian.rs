@@ -18,8 +18,8 @@ use crate::lab::hexadecimal;
 use crate::media;
 
 const SUITE: &str = "bookworm";
-const PACKAGES: &str = "cloud-init,dbus,dmidecode,efibootmgr,grub-efi-amd64-signed,initramfs-tools,iproute2,kmod,\
-    linux-image-amd64,login,lvm2,netbase,passwd,qemu-guest-agent,shim-signed,sudo,systemd-sysv,udev,zstd";
+const PACKAGES: &str = "dbus,dmidecode,efibootmgr,grub-efi-amd64-signed,initramfs-tools,iproute2,\
+    kmod,linux-image-amd64,login,lvm2,netbase,passwd,shim-signed,sudo,systemd-sysv,udev,zstd";
 /// Of the whole disk.
 pub const DISK_MIB: u64 = 1536;
 const ESP_MIB: u64 = 64;
@@ -93,9 +93,15 @@ pub fn missing() -> Option<&'static str> {
 
 /// The disk as a qcow2 image.
 pub fn disk() -> Result<PathBuf> {
+    disk_with("cloud-init,qemu-guest-agent", "true")
+}
+
+/// The disk with these comma-separated packages, after `script` has run in its root file system.
+pub fn disk_with(packages: &str, script: &str) -> Result<PathBuf> {
+    let packages = format!("{PACKAGES},{packages}");
     let mut hash = Sha256::new();
     hash.update(format!(
-        "1 {SUITE} {PACKAGES} {DISK_MIB} {ESP_MIB} {FILES:?} {TARGETED:?} {LOADERS:?}"
+        "1 {SUITE} {packages} {script} {DISK_MIB} {ESP_MIB} {FILES:?} {TARGETED:?} {LOADERS:?}"
     ));
     let folder = cache().join("debian-guest");
     let made = folder.join(format!("{}.qcow2", &hexadecimal(&hash.finalize())[..16]));
@@ -104,13 +110,14 @@ pub fn disk() -> Result<PathBuf> {
         let work = tempfile::Builder::new()
             .prefix("making-")
             .tempdir_in(&folder)?;
-        let unfinished = make(work.path()).context("making a disk with Debian on it")?;
+        let unfinished =
+            make(work.path(), &packages, script).context("making a disk with Debian on it")?;
         fs::rename(unfinished, &made)?;
     }
     Ok(made)
 }
 
-fn make(work: &Path) -> Result<PathBuf> {
+fn make(work: &Path, packages: &str, script: &str) -> Result<PathBuf> {
     let root = work.join("root");
     let mirror = Mirrors::of_this_host().debian;
     let before = work.join("before");
@@ -118,7 +125,7 @@ fn make(work: &Path) -> Result<PathBuf> {
     run(tool("mmdebstrap")
         .arg(format!("--setup-hook=copy-in {}/etc /", before.display()))
         .args(["--mode=root", "--variant=minbase", "--architectures=amd64"])
-        .arg(format!("--include={PACKAGES}"))
+        .arg(format!("--include={packages}"))
         .arg("--aptopt=APT::Install-Recommends \"false\"")
         .args([
             "--dpkgopt=path-exclude=/usr/share/doc/*",
@@ -128,6 +135,7 @@ fn make(work: &Path) -> Result<PathBuf> {
         .arg(&root)
         .arg(format!("deb {mirror} {SUITE} main")))?;
     write(&root, &FILES)?;
+    run(tool("chroot").arg(&root).args(["sh", "-ec", script]))?;
     let disk = work.join("disk.raw");
     media::blank(&disk, DISK_MIB * MIB)?;
     run(tool("sgdisk")

@@ -4,7 +4,6 @@
 mod database;
 mod media;
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,20 +13,20 @@ use api::hosts::Host;
 use api::ids::VmId;
 use api::pools::PoolPhase;
 use api::vms::VmPhase;
-use image::tool::{run, tool};
-use testbed::artifacts::cache;
+use testbed::accel::Accelerator;
 use testbed::expect::{eventually, secs};
 use testbed::guest::{GuestConsole, phase};
 use testbed::lab::{BOOT, HostBuilder, Lab, lab_test_within};
 use testbed::lqx::Lqx;
-use testbed::{cluster, nfs};
+use testbed::network::GUEST;
+use testbed::{cluster, debian, nfs};
 
 use self::database::Database;
 use self::media::Mirror;
 use crate::backup::add_nfs_target;
 use crate::steps::{Progress, save_logs, select};
 
-/// Without `install`, the test uses the disk that an earlier run has installed.
+/// Without `install`, the test boots [`prepared_disk`].
 const STEPS_VARIABLE: &str = "LQX_DEBIAN_STEPS";
 const STEPS: [&str; 2] = ["install", "database"];
 
@@ -44,8 +43,15 @@ struct Fixture {
     hosts: Vec<Host>,
 }
 
-fn installed_disk() -> PathBuf {
-    cache().join("debian-installed.qcow2")
+/// A Debian from `mmdebstrap`, configured as the preseed file configures the installed one.
+fn prepared_disk() -> Result<PathBuf> {
+    let script = format!(
+        "echo root:{PASSWORD} | chpasswd; echo {HOSTNAME} >/etc/hostname
+         echo 127.0.0.1 localhost {HOSTNAME} >/etc/hosts; systemctl enable systemd-networkd
+         printf '[Match]\\nType=ether\\n[Network]\\nAddress={GUEST}/24\\n' \
+         >/etc/systemd/network/lan.network"
+    );
+    debian::disk_with("postgresql", &script)
 }
 
 impl Fixture {
@@ -133,7 +139,7 @@ impl Fixture {
     }
 
     /// The CD is still inserted, so this also checks that the firmware prefers the disk.
-    async fn first_boot(&self, lab: &mut Lab) -> Result<()> {
+    async fn first_boot(&self) -> Result<()> {
         let entries = self.log_in(VM).await?.run("efibootmgr", SLOW).await?;
         let current = entries
             .lines()
@@ -141,16 +147,6 @@ impl Fixture {
         let entry = format!("Boot{}* debian", current.context("no current entry")?);
         ensure!(entries.contains(&entry), "{entries}");
         self.power_off(VM).await?;
-        let volume = self.api.vm_get(VM).await?.disks[0].volume;
-        let file = lab
-            .nfs_server()?
-            .export()
-            .join(format!("volumes/{volume}.raw"));
-        let partial = installed_disk().with_extension("part");
-        run(tool("qemu-img")
-            .args(["convert", "-f", "raw", "-O", "qcow2"])
-            .args([&file, &partial]))?;
-        fs::rename(partial, installed_disk())?;
         self.lqx.ends(0, &format!("vm start {VM}")).map(drop)
     }
 
@@ -265,10 +261,9 @@ async fn run_steps(lab: &mut Lab, steps: &[&str]) -> Result<()> {
         fixture.create_vm(&format!("--cdrom {}", iso.display()))?;
         let work = fixture.install(&progress);
         progress.step("install", work).await?;
-        let work = fixture.first_boot(lab);
-        progress.step("first boot", work).await?;
+        progress.step("first boot", fixture.first_boot()).await?;
     } else {
-        fixture.create_vm(&format!("--image {} --cdrom", installed_disk().display()))?;
+        fixture.create_vm(&format!("--image {} --cdrom", prepared_disk()?.display()))?;
     }
     if steps.contains(&"database") {
         fixture.run_database(lab, &progress).await?;
@@ -277,9 +272,14 @@ async fn run_steps(lab: &mut Lab, steps: &[&str]) -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes up to two hours under emulation, and needs root"]
+#[ignore = "boots three hosts and Debian, and needs root"]
 fn an_installed_debian_keeps_every_commit_of_its_database() -> Result<()> {
-    let steps = select(STEPS_VARIABLE, &STEPS.join(","), &STEPS)?;
+    // In an emulated host, the installer needs more than `INSTALLATION`.
+    let default = match Accelerator::detect()? {
+        Accelerator::Kvm => "install,database",
+        Accelerator::Tcg => "database",
+    };
+    let steps = select(STEPS_VARIABLE, default, &STEPS)?;
     lab_test_within("debian_install", secs(4 * 3600), async |lab| {
         let outcome = Box::pin(run_steps(lab, &steps)).await;
         if outcome.is_err() {

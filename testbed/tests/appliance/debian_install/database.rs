@@ -13,7 +13,8 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::SLOW;
 
-const PROGRAMS: &str = "/usr/lib/postgresql/17/bin";
+/// PostgreSQL's major version, as an expression for the guest's shell.
+const VERSION: &str = "$(ls /usr/lib/postgresql)";
 
 /// The guest's database, as this machine reaches it.
 pub struct Database {
@@ -24,13 +25,13 @@ impl Database {
     /// Enables checksums and connections from the lab, and creates the tables.
     pub async fn create(&self, console: &mut GuestConsole) -> Result<()> {
         for command in [
-            "pg_dropcluster --stop 17 main".to_owned(),
+            format!("pg_dropcluster --stop {VERSION} main"),
             format!(
-                "pg_createcluster -p {GUEST_PORT} -o 'listen_addresses=*' 17 main \
+                "pg_createcluster -p {GUEST_PORT} -o 'listen_addresses=*' {VERSION} main \
                  -- --data-checksums"
             ),
-            "echo host all all samenet trust >>/etc/postgresql/17/main/pg_hba.conf".to_owned(),
-            "pg_ctlcluster 17 main start".to_owned(),
+            format!("echo host all all samenet trust >>/etc/postgresql/{VERSION}/main/pg_hba.conf"),
+            format!("pg_ctlcluster {VERSION} main start"),
         ] {
             console.run(&command, SLOW).await?;
         }
@@ -113,10 +114,11 @@ impl Database {
         // The second program needs a stopped server, and reads every page from the disk.
         for command in [
             format!("pg_amcheck -p {GUEST_PORT} --install-missing --heapallindexed postgres"),
-            "pg_ctl -D /var/lib/postgresql/17/main -t 900 stop".to_owned(),
-            "pg_checksums /var/lib/postgresql/17/main".to_owned(),
+            format!("pg_ctl -D /var/lib/postgresql/{VERSION}/main -t 900 stop"),
+            format!("pg_checksums /var/lib/postgresql/{VERSION}/main"),
         ] {
-            let command = format!("(cd /; runuser -u postgres -- {PROGRAMS}/{command})");
+            let programs = format!("/usr/lib/postgresql/{VERSION}/bin");
+            let command = format!("(cd /; runuser -u postgres -- {programs}/{command})");
             println!("{}", console.run(&command, SLOW).await?);
         }
         Ok(())
