@@ -34,6 +34,7 @@ const PATCHES: &[&str] = &[
     include_str!("qemu/0004-intercept-xsetbv.patch"),
     include_str!("qemu/0005-ignne-race.patch"),
     include_str!("qemu/0006-stale-breakpoint.patch"),
+    include_str!("qemu/0007-clear-code-pages.patch"),
 ];
 /// What is needed of it: the emulation, the devices of the testbed, and Debian's firmware files.
 const CONFIGURE: &[&str] = &[
