@@ -32,6 +32,7 @@ const PROGRAM: &str = "ganesha.nfsd";
 pub struct NfsServer {
     folder: PathBuf,
     port: u16,
+    lease: Duration,
     child: Option<Child>,
 }
 
@@ -75,6 +76,7 @@ impl NfsServer {
         let mut server = Self {
             folder: folder.to_owned(),
             port,
+            lease: LEASE,
             child: None,
         };
         fs::write(folder.join("ganesha.conf"), server.configuration("1, 2"))?;
@@ -84,7 +86,7 @@ impl NfsServer {
 
     /// Ganesha 6 needs `Allow_Set_Io_Flusher_Fail` in a container. Version 4 only warns about it.
     fn configuration(&self, minor_versions: &str) -> String {
-        let (folder, port, lease) = (self.folder.display(), self.port, LEASE.as_secs());
+        let (folder, port, lease) = (self.folder.display(), self.port, self.lease.as_secs());
         format!(
             "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {port}; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; Allow_Set_Io_Flusher_Fail = true; }}
 NFSv4 {{ Minor_Versions = {minor_versions}; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
@@ -95,8 +97,18 @@ EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; Protocols = 
 
     /// Restarts the server so that it offers only this minor version of NFS 4.
     pub fn offer_only(&mut self, minor_version: u8) -> Result<()> {
+        self.reconfigure(&minor_version.to_string())
+    }
+
+    /// Restarts the server with another lease time and grace period than [`LEASE`].
+    pub fn set_lease(&mut self, lease: Duration) -> Result<()> {
+        self.lease = lease;
+        self.reconfigure("1, 2")
+    }
+
+    fn reconfigure(&mut self, minor_versions: &str) -> Result<()> {
         self.cut_power()?;
-        let configuration = self.configuration(&minor_version.to_string());
+        let configuration = self.configuration(minor_versions);
         fs::write(self.folder.join("ganesha.conf"), configuration)?;
         self.switch_on()
     }

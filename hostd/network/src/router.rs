@@ -123,14 +123,13 @@ pub(crate) async fn disable(netlink: &Netlink, bridge: &Link) -> Result<(), Brid
 }
 
 async fn nft(script: &str) -> io::Result<()> {
-    let mut command = tokio::process::Command::from(hostd_sys::engines::command("nft")?);
-    let mut child = command
+    let mut command = hostd_sys::engines::command("nft")?;
+    command
         .args(["-f", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
+        .stderr(Stdio::piped());
+    let mut child = hostd_sys::process::spawn(command).await?;
     let mut input = child.stdin.take().expect("stdin is piped");
     let write = async move { input.write_all(script.as_bytes()).await };
     let (written, output) = tokio::join!(write, child.wait_with_output());

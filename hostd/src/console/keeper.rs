@@ -1,12 +1,13 @@
 //! Keeps a console process on each of the machine's terminals.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
+use hostd_sys::process;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
-use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -41,16 +42,13 @@ pub async fn keep(tty: PathBuf, socket: PathBuf, shutdown: CancellationToken) {
         let mut console = Command::new("/proc/self/exe");
         console.arg("console").arg("--tty").arg(&tty);
         console.arg("--socket").arg(&socket);
-        console.env("TERM", "linux").kill_on_drop(true);
-        let ended = match console.spawn() {
-            Ok(mut child) => tokio::select! {
-                status = child.wait() => status.map(|status| status.to_string()),
-                () = shutdown.cancelled() => return,
-            },
-            Err(error) => Err(error),
+        console.env("TERM", "linux");
+        let running = async { process::spawn(console).await?.wait().await };
+        let Some(ended) = shutdown.run_until_cancelled(running).await else {
+            return;
         };
         match ended {
-            Ok(status) => info!(tty = %tty.display(), status, "the console exited"),
+            Ok(status) => info!(tty = %tty.display(), %status, "the console exited"),
             Err(error) => warn!(tty = %tty.display(), %error, "could not start the console"),
         }
         tokio::select! {

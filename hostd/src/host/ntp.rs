@@ -8,7 +8,7 @@ mod vote;
 
 use std::io;
 use std::net::IpAddr;
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
 
 use api::condition::Condition;
@@ -18,8 +18,9 @@ use api::units::Millis;
 use hostd_sys::background;
 use hostd_sys::service::Service;
 use hostd_sys::tasks::spawn_blocking;
-use hostd_sys::{engines, text};
-use tokio::process::{Child, Command};
+use hostd_sys::{engines, process, text};
+use tokio::process::Child;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -187,7 +188,7 @@ pub async fn run(options: Options, cluster: Cluster, host: HostId) {
 
 /// Replaces a running chronyd with one for `plan`. Returns `Ok` only if none is needed.
 async fn supervise(plan: &Plan, options: &Options) -> io::Result<()> {
-    service().stop().await?;
+    drop(stop().await?);
     if *plan == Plan::default() {
         return Ok(());
     }
@@ -216,15 +217,28 @@ fn service() -> Service {
     }
 }
 
+/// Stops chronyd, after any start that a cancelled caller left in progress. The result permits the
+/// next start.
+async fn stop() -> io::Result<MutexGuard<'static, ()>> {
+    static START: Mutex<()> = Mutex::const_new(());
+    let permit = START.lock().await;
+    service().stop().await?;
+    Ok(permit)
+}
+
 /// Replaces the chronyd that this daemon or an earlier one started.
 async fn start(plan: &Plan) -> io::Result<Child> {
-    service().stop().await?;
+    let permit = stop().await?;
     let mut chronyd = command("chronyd").await?;
     // In the foreground, logging only warnings, unprivileged and with a seccomp filter.
     chronyd
         .args(["-d", "-L", "1", "-u", "_chrony", "-F", "1"])
         .args(plan.directives());
-    service().spawn(chronyd)
+    let starting = spawn_blocking(move || {
+        let _permit = permit;
+        service().spawn(chronyd)
+    });
+    starting.await?
 }
 
 /// Runs chronyd and publishes its status until the clock needs the returned correction.
@@ -247,10 +261,8 @@ async fn monitor(plan: &Plan, options: &Options) -> io::Result<Plan> {
     }
 }
 
-async fn command(name: &'static str) -> io::Result<std::process::Command> {
-    let mut command = spawn_blocking(move || engines::command(name)).await??;
-    command.stdin(Stdio::null());
-    Ok(command)
+async fn command(name: &'static str) -> io::Result<Command> {
+    spawn_blocking(move || engines::command(name)).await?
 }
 
 /// Waits for `interval`, and then queries chronyd's sources.
@@ -258,13 +270,11 @@ async fn readings_after(interval: Duration, chronyd: &mut Child) -> io::Result<V
     if let Ok(status) = timeout(interval, chronyd.wait()).await {
         return Err(io::Error::other(format!("chronyd ended with {}", status?)));
     }
-    let mut chronyc = Command::from(command("chronyc").await?);
+    let mut chronyc = command("chronyc").await?;
+    chronyc.args(["-c", "sources"]);
+    let chronyc = process::spawn_captured(chronyc).await?;
     // chronyc has its own timeout.
-    let output = chronyc
-        .args(["-c", "sources"])
-        .kill_on_drop(true)
-        .output()
-        .await?;
+    let output = chronyc.wait_with_output().await?;
     if !output.status.success() {
         return Err(io::Error::other("chronyd does not respond"));
     }

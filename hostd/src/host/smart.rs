@@ -1,12 +1,11 @@
 //! Reads the health of local disks with `smartctl`.
 
 use std::io;
-use std::process::Stdio;
 use std::time::Duration;
 
 use api::health::{DiskHealth, DiskStatus};
-use hostd_sys::engines;
 use hostd_sys::tasks::spawn_blocking;
+use hostd_sys::{engines, process};
 use serde_json::Value;
 
 use super::{Roots, kernel_log};
@@ -88,9 +87,9 @@ async fn read(mut health: DiskHealth, path: &str, kind: &str) -> Reading {
 
 /// The exit status is ignored: it is also nonzero when a disk was read and is failing.
 async fn smartctl(arguments: &[&str]) -> io::Result<String> {
-    let mut command = tokio::process::Command::from(engines::command("smartctl")?);
+    let mut command = engines::command("smartctl")?;
     command.arg("--json").args(arguments);
-    let running = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let running = process::spawn_captured(command).await?.wait_with_output();
     let output = tokio::time::timeout(ANSWER_WITHIN, running).await??;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -13,6 +13,7 @@ pub mod jail;
 pub mod loops;
 pub mod memory;
 pub mod passthrough;
+pub mod process;
 pub mod report;
 mod roots;
 pub mod san;

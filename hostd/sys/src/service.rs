@@ -48,7 +48,7 @@ impl Service {
     }
 
     /// Starts a daemon that stays in the foreground, and writes its PID file. Dropping the child
-    /// leaves the daemon running.
+    /// leaves the daemon running. This [can block for long](crate::process).
     ///
     /// # Errors
     /// The daemon is already running, or cannot be started or recorded.

@@ -31,6 +31,7 @@ mod migration;
 mod mixed;
 mod networking;
 mod nfs_online;
+mod nfs_outage;
 mod nfs_versions;
 mod pool;
 mod pool_contract;

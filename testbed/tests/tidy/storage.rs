@@ -46,3 +46,14 @@ fn conversion_knows_no_pools() {
     let found = lines_with(&["hostd/convert"], &words);
     assert!(found.is_empty(), "{found:#?}");
 }
+
+#[test]
+fn a_slow_nfs_server_cannot_block_the_runtime_in_the_start_of_a_process() {
+    let words = ["tokio::process::Command", "tokio::process::{"];
+    let mut found = lines_with(&["hostd"], &words);
+    found.retain(|line| {
+        let path = line.split(':').next().unwrap_or_default();
+        !path.starts_with("hostd/sys/") && !path.contains("tests")
+    });
+    assert!(found.is_empty(), "use `hostd_sys::process` in {found:#?}");
+}

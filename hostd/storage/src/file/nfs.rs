@@ -17,6 +17,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use api::ids::HostId;
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 
@@ -46,6 +47,8 @@ const OPTIONS: &str =
 /// That is safe because a repository's files are synced before they get their names.
 const BACKUP_OPTIONS: &str =
     "sec=sys,soft,timeo=200,retrans=2,lookupcache=pos,acdirmin=0,acdirmax=0";
+/// The write cache of a new mount. Guests bypass it.
+const UNWRITTEN_BYTES_MAX: u64 = 256 << 20;
 /// The parameter for the requests in flight to one server, and its value. The kernel's default is
 /// 64, and a server may grant fewer.
 const SLOTS: (&str, &str) = ("/sys/module/nfs/parameters/max_session_slots", "256");
@@ -159,13 +162,40 @@ fn mount_with(
                 );
                 rustix::mount::unmount(on, UnmountFlags::DETACH).map_err(refused)?;
             }
-            Ok(()) => return Ok(()),
+            Ok(()) => {
+                if let Err(error) = limit_unwritten_data(on) {
+                    tracing::warn!(server, export, %error, "could not limit the write cache");
+                }
+                return Ok(());
+            }
             // It does not speak this version.
             Err(errno @ (Errno::PROTONOSUPPORT | Errno::INVAL)) => last = errno,
             Err(errno) => return Err(refused(errno)),
         }
     }
     Err(refused(last))
+}
+
+/// By default, a copy may fill a fifth of the free memory with data that the server does not have
+/// yet. Every process that the daemon starts would [wait for all of it](hostd_sys::process).
+fn limit_unwritten_data(mount: &Path) -> io::Result<()> {
+    // The device number is known without a request to the server.
+    let status = statx(CWD, mount, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    let (major, minor) = (status.stx_dev_major, status.stx_dev_minor);
+    let setting = |name: &str| format!("/sys/class/bdi/{major}:{minor}/{name}");
+    match fs::write(setting("max_bytes"), UNWRITTEN_BYTES_MAX.to_string()) {
+        // The limit for the whole host is lower.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Ok(()),
+        written => written?,
+    }
+    // The kernel stores a share of the host's limit, which shrinks as guests take memory. One
+    // percent is still enough then, whereas the kernel treats less than 0.1% as nothing.
+    if fs::read_to_string(setting("max_ratio"))?.trim() == "0" {
+        fs::write(setting("max_ratio"), "1")?;
+    }
+    // Without a minimum, a mount that has been idle starts with no cache.
+    fs::write(setting("min_ratio"), "1")?;
+    fs::write(setting("strict_limit"), "1")
 }
 
 /// Whether the server returns zeroes for a text file. NFS-Ganesha 4.3 does so for `READ_PLUS`,

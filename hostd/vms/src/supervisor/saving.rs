@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use api::ids::VmId;
 use hostd_sys::report::chain;
+use hostd_sys::tasks::spawn_blocking;
 use tracing::{info, warn};
 use vmm::control::{Answer, Operation};
 
@@ -29,6 +30,8 @@ impl Supervisors {
         entry.plugging.spawn(async move {
             shared.await_extension(vm).await;
             let asked = ask_with(&path, save, &[to.as_fd()], SAVE_WITHIN).await;
+            // On NFS, closing the file waits for all that the process has written to it.
+            let _ = spawn_blocking(move || drop(to)).await;
             let saving = match asked {
                 // The process is about to exit, which reports the result.
                 Ok(Answer::Saved { stood_ms, .. }) => {
@@ -43,7 +46,6 @@ impl Supervisors {
                     // If the process is still writing, it holds the file's lock.
                     let error = chain(&error);
                     warn!(%vm, %error, "the VMM did not report the result of saving its state");
-                    drop(to);
                     tokio::time::sleep(RECONNECT).await;
                     Saving::No
                 }
