@@ -190,7 +190,8 @@ pub async fn no_quorum(fixture: &mut Fixture<'_>) -> Result<()> {
     for host in 0..fixture.hosts.len() {
         fixture.lab.network()?.cut_off(host);
     }
-    let leases_end = tokio::time::sleep(secs(15));
+    // Leases last 20 s. Until then, the first path to return would replace both in the map.
+    let leases_end = tokio::time::sleep(secs(25));
     fixture.set_both_paths(false)?;
     map_has_paths(fixture, 0).await?;
     leases_end.await;
