@@ -260,6 +260,8 @@ impl Supervisors {
         let shared = Arc::clone(&self.shared);
         let uid = self.free_uid();
         let (vm, generation) = (plan.vm, plan.generation);
+        // An incoming VM gets its lease with the order to run.
+        let lease_until_ms = plan.lease_until_ms.filter(|_| incoming.is_none());
         let launched = spawn_blocking(move || {
             launch_with(
                 &shared.config,
@@ -288,6 +290,9 @@ impl Supervisors {
             process: process.ok(),
             other: None,
             tpm: launched.tpm,
+        });
+        self.shared.update(vm, |entry| {
+            entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
         });
         Ok(())
     }

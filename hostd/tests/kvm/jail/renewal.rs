@@ -61,7 +61,6 @@ pub(super) async fn bench_at_home(backing: Backing, home_nodes: Vec<u8>) -> Opti
     };
     supervisors.launch(plan, opened).await.unwrap();
     reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
-    supervisors.extend(vm, now_ms() + 600_000).await;
     Some(Bench {
         supervisors,
         vm,
