@@ -48,7 +48,7 @@ pub(crate) fn disk_name(block: &Block) -> &String {
         .map_or(&block.name, |(_, disk)| disk)
 }
 
-pub(super) fn label(disk: &Block) -> String {
+pub(crate) fn label(disk: &Block) -> String {
     match disk.serial.as_str() {
         "" => disk.name.clone(),
         serial => format!("{} ({serial})", disk.name),

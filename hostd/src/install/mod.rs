@@ -76,6 +76,8 @@ const MEDIA_WAIT: Duration = Duration::from_secs(15);
 const MEDIA_POLL: Duration = Duration::from_millis(500);
 /// How long a seed with a disk selector waits for controllers to report their disks.
 const DISKS_SETTLE: Duration = Duration::from_secs(10);
+/// How long a seed waits for disks that do not respond, such as ones that are still spinning up.
+const SLOW_DISK_WAIT: Duration = Duration::from_secs(120);
 /// Longest UKI taken from a URL.
 const UKI_LEN_MAX: u64 = 512 << 20;
 
@@ -219,7 +221,10 @@ impl Installer {
             tokio::time::sleep(DISKS_SETTLE).await;
         }
         let until = tokio::time::Instant::now() + MEDIA_WAIT;
+        let disks_until = tokio::time::Instant::now() + SLOW_DISK_WAIT;
+        let mut slow = Vec::new();
         loop {
+            slow.extend(probe::unresponsive(&self.inner.environment.roots));
             match self.start_from(request.clone(), Origin::Seed).await {
                 // Disk or medium: USB takes its time after power-on, and here nobody presses a key again.
                 Err(error)
@@ -227,6 +232,11 @@ impl Installer {
                 {
                     tracing::info!(cause = %error.message, "waiting for the disk or medium");
                     tokio::time::sleep(MEDIA_POLL).await;
+                }
+                Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::Invalid) => {
+                    if !self.await_slow_disks(&mut slow, disks_until).await {
+                        return Err(error);
+                    }
                 }
                 Err(error) if error.code == ErrorCode::ConsentRequired => {
                     let inner = self.inner.clone();
@@ -466,9 +476,9 @@ impl Inner {
             && let Some(disk) = probe::unresponsive(&self.environment.roots).first()
         {
             return Err(ApiError::new(
-                ErrorCode::NotFound,
+                ErrorCode::Invalid,
                 format!("{disk} does not respond, and may hold a finished install"),
-                "remove that disk, or give `disk` as a serial number",
+                "remove that disk and reboot, or give `disk` as a serial number",
             ));
         }
         let mut volumes = probe::possible_media(&self.environment.roots).into_iter();

@@ -8,6 +8,7 @@ mod foreign;
 mod mirrors;
 mod reinstall;
 mod seed_volumes;
+mod slow_disks;
 
 use std::cell::RefCell;
 use std::fs;
