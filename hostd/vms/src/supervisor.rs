@@ -12,6 +12,7 @@ mod migrating;
 mod renewing;
 mod resizing;
 mod saving;
+mod starting;
 mod task;
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
 use hostd_state::{Fault, VmReport};
 use hostd_storage::{FirmwareFiles, TpmState};
-use hostd_sys::tasks::{spawn, spawn_blocking};
+use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{info, warn};
@@ -38,29 +39,21 @@ use vmm::disk::merging::{MergeState, MergeStep};
 use vmm::disk::moving::{MoveStatus, MoveStep};
 use vmm::disk::on_demand::Progress;
 
-use self::handover::Handover;
-use self::listening::listen;
 pub use self::renewing::RenewError;
 use self::resizing::{Resize, used};
 pub(super) use self::task::reap;
-use self::task::{End, Supervisor, exit};
-use super::adopt::{Found, Process};
 use super::cgroup::{Allowance, Cgroups};
 use super::control::{ControlError, ask_with};
 use super::crashes::Crashes;
-use super::folders;
 use super::jail::let_pin;
-use super::launch::{
-    Identity, LaunchConfig, LaunchError, ProcessRecord, UID_FIRST, VmFolder, launch_with, vhost,
-};
+use super::launch::{Identity, LaunchConfig, ProcessRecord, VmFolder, vhost};
 use super::migration::MigrationStatus;
 use super::output::Outputs;
 use super::plan::disk_id;
 use super::processes::LocalProcesses;
 use super::refusals::{key_fault, plug_fault};
-use super::tpm::Keeper;
 use super::{
-    HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, Saving, VmPlan, VmRequest, adopt, fault,
+    HaveVm, Launcher, NewOverlay, Opened, Phase, PlugOrder, Saving, VmPlan, VmRequest, fault,
 };
 use crate::{pci, vmm_log};
 use hostd_network::Leases;
@@ -170,40 +163,6 @@ pub enum StartError {
 }
 
 impl Supervisors {
-    /// Prepares the host and adopts what an earlier daemon left. Must be called in a tokio runtime.
-    ///
-    /// # Errors
-    /// The host lacks what VMs need.
-    pub fn start(config: LaunchConfig) -> Result<Self, StartError> {
-        std::fs::create_dir_all(&config.run).map_err(StartError::Folder)?;
-        let cgroups = config
-            .cgroup_root
-            .as_deref()
-            .map(Cgroups::prepare)
-            .transpose()?;
-        let found = adopt::scan(&config.run).map_err(StartError::Folder)?;
-        let processes = found
-            .iter()
-            .flat_map(|it| it.process.iter().chain(&it.other));
-        let shared = Shared {
-            adopted: processes.map(|it| it.identity).collect(),
-            config,
-            cgroups,
-            vms: Mutex::default(),
-            changed: watch::Sender::new(0),
-            starting: tokio::sync::Mutex::default(),
-        };
-        let supervisors = Self {
-            shared: Arc::new(shared),
-        };
-        for vm in found {
-            let living = vm.process.is_some();
-            info!(vm = %vm.record.vm, generation = vm.record.generation, living, "VM adopted");
-            supervisors.add(vm);
-        }
-        Ok(supervisors)
-    }
-
     /// The way into these processes for handlers.
     pub fn processes(&self, leases: Leases) -> LocalProcesses {
         LocalProcesses::new(&self.shared.config.run, leases, self.clone())
@@ -240,142 +199,6 @@ impl Supervisors {
             task.abort();
             let _ = task.await;
         }
-    }
-
-    /// Starts a VM process, which receives its machine over the `incoming` sockets if there are any.
-    async fn start_process(
-        &self,
-        plan: VmPlan,
-        opened: Opened,
-        incoming: Option<Vec<OwnedFd>>,
-    ) -> Result<(), Fault> {
-        let _starting = self.shared.starting.lock().await;
-        if self.shared.vms().contains_key(&plan.vm) {
-            return Err(fault(
-                "still_there",
-                "the VM's previous process has not been cleaned up yet",
-                "the host retries automatically",
-            ));
-        }
-        let shared = Arc::clone(&self.shared);
-        let uid = self.free_uid();
-        let (vm, generation) = (plan.vm, plan.generation);
-        // An incoming VM gets its lease with the order to run.
-        let lease_until_ms = plan.lease_until_ms.filter(|_| incoming.is_none());
-        let launched = spawn_blocking(move || {
-            launch_with(
-                &shared.config,
-                shared.cgroups.as_ref(),
-                &plan,
-                opened,
-                uid,
-                incoming.as_deref(),
-            )
-        })
-        .await
-        .map_err(|error| LaunchError::Host {
-            step: "start the VMM process",
-            source: io::Error::other(error),
-        })??;
-        info!(%vm, generation, pid = launched.process.pid, "VM process started");
-        for process in launched.folders {
-            folders::look_after(vm, process);
-        }
-        // A process whose exit could not be seen counts as ended, and is killed with its cgroup.
-        let process = Process::watch(launched.process.identity(), launched.pidfd)
-            .inspect_err(|error| warn!(%vm, %error, "could not monitor a VMM process"));
-        self.add(Found {
-            record: launched.process,
-            folder: VmFolder::of(&self.shared.config.run, vm),
-            process: process.ok(),
-            other: None,
-            tpm: launched.tpm,
-        });
-        self.shared.update(vm, |entry| {
-            entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
-        });
-        Ok(())
-    }
-
-    fn add(&self, found: Found) {
-        let (mut process, folder, tpm) = (found.record, found.folder, found.tpm);
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        let (upgrades, events) = mpsc::channel(1);
-        let handover = (found.process)
-            .map(|first| Handover::new(&process, (first, found.other), folder.control(), events))
-            .inspect(|handover| handover.describe(&mut process));
-        let vm = process.vm;
-        let is_incoming = folder.incoming().exists();
-        let mut entry = Entry {
-            uid: process.uid,
-            generation: process.generation,
-            phase: Phase::Starting,
-            since: Instant::now(),
-            button: None,
-            panicked: false,
-            failure: None,
-            disk_wait: None,
-            expects_extension: false,
-            lease_over: false,
-            killed: false,
-            held: false,
-            frozen_until: None,
-            hangs: None,
-            interfaces: Vec::new(),
-            rtc: Default::default(),
-            plugs: BTreeMap::new(),
-            saving: Saving::No,
-            limits: BTreeMap::new(),
-            renewing: handover.as_ref().is_some_and(Handover::is_active),
-            upgrades,
-            migration: is_incoming.then_some(MigrationStatus::Receiving),
-            decision: None,
-            awaits_source: is_incoming,
-            lease_until_ms: None,
-            plugging: JoinSet::new(),
-            requests,
-            task: None,
-            process: Some(process),
-        };
-        // The lock is held while the task is made, so its first report finds the entry.
-        let mut vms = self.shared.vms();
-        match handover {
-            Some(handover) => {
-                let listening = listen(Arc::clone(&self.shared), vm, folder.clone());
-                entry.plugging.spawn(listening);
-                let supervisor = Supervisor {
-                    shared: Arc::clone(&self.shared),
-                    vm,
-                    tpm: Keeper::new(vm, tpm, folder.tpm_log()),
-                    folder,
-                    handover,
-                    control: None,
-                    requests: receiver,
-                    phase: Phase::Starting,
-                    end: End::NotAsked,
-                    agent_was_asked: false,
-                };
-                entry.task = Some(spawn(supervisor.run()));
-            }
-            None => {
-                self.shared.keep_dump(vm, &folder);
-                let cgroups = self.shared.cgroups.as_ref();
-                entry.rtc.finish(task::last_rtc_offset(&folder));
-                entry.phase = Phase::Ended(exit(vm, &folder, cgroups, None, false));
-            }
-        }
-        vms.insert(vm, entry);
-        drop(vms);
-        self.shared.tell();
-    }
-
-    /// The smallest id that no VM here has.
-    fn free_uid(&self) -> u32 {
-        let vms = self.shared.vms();
-        let used: std::collections::BTreeSet<u32> = vms.values().map(|entry| entry.uid).collect();
-        (UID_FIRST..)
-            .find(|uid| !used.contains(uid))
-            .unwrap_or(UID_FIRST)
     }
 }
 
