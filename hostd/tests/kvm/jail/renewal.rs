@@ -174,6 +174,14 @@ async fn a_vm_gets_new_processes_while_it_runs() {
         ..bench
     };
     bench.runs().await;
+    // An upgrade waits for that daemon's first lease.
+    let extension = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        bench.supervisors.extend(bench.vm, now_ms() + 600_000).await;
+    };
+    let (upgraded, ()) = tokio::join!(bench.supervisors.renew(bench.vm), extension);
+    upgraded.unwrap();
+    bench.runs().await;
     bench.end().await;
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::ids::VmId;
 use api::vms::{DEVICES_MAX, QUEUES_MAX};
@@ -17,13 +17,15 @@ use vmm::control::{Answer, Operation};
 use vmm::inventory::{self, ReceiveError};
 
 use super::handover::{Event, Offer};
-use super::{Saving, Shared, Supervisors, VmFolder};
+use super::{Entry, LOOK_AGAIN, Saving, Shared, Supervisors, VmFolder};
 use crate::Phase;
 use crate::control::{ControlError, ask, ask_with};
 use crate::launch::{self, LaunchError, ProcessRecord};
 
 /// How long a process may take to send its inventory.
 const TELL_WITHIN: Duration = Duration::from_secs(5);
+/// How long an upgrade waits for the first lease of a daemon that has just started.
+const LEASE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Why a live upgrade did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +82,7 @@ impl Supervisors {
     pub async fn renew(&self, vm: VmId) -> Result<Duration, RenewError> {
         let control = VmFolder::of(&self.shared.config.run, vm).control();
         crate::loading::await_memory(&control).await;
+        self.await_lease(vm).await;
         let shared = Arc::clone(&self.shared);
         let outcome = self.begin_upgrade(vm, |old, lease_until_ms| {
             let spawned = spawn_heir(shared, old, lease_until_ms);
@@ -87,6 +90,17 @@ impl Supervisors {
         })?;
         outcome.await.map_err(|_| RenewError::Undecided)??;
         Ok(stood(&control).await)
+    }
+
+    async fn await_lease(&self, vm: VmId) {
+        let lacks_lease = |entry: &Entry| {
+            let is_leased = entry.process.as_ref().is_some_and(|it| it.leased);
+            entry.phase == Phase::Running && is_leased && entry.lease_until_ms.is_none()
+        };
+        let until = Instant::now() + LEASE_WITHIN;
+        while self.shared.vms().get(&vm).is_some_and(lacks_lease) && Instant::now() < until {
+            tokio::time::sleep(LOOK_AGAIN).await;
+        }
     }
 
     /// Whether a process of an earlier daemon may still run under that daemon's lease. An upgrade
