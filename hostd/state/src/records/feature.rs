@@ -179,7 +179,8 @@ features! {
     CopyPlacement = 6,
     /// A host that has lost a pool keeps the VMs whose I/O works.
     PartialPoolLoss = 6,
-    /// The timeline names cancellations, and a plan remembers its last successful test.
+    /// The timeline names cancellations and recovery runs, and a plan remembers its last
+    /// successful test.
     Cancellations = 6,
 }
 

@@ -323,6 +323,9 @@ fn a_planned_failover_that_fails_returns_all_vms_to_their_sources() {
         }
         let error = report(&world).error.as_ref().unwrap();
         assert!(error.contains(cause), "{error}");
+        let entry = world.state.timeline().find(|it| it.task == Some(task));
+        let title = &entry.unwrap().title;
+        assert!(title.starts_with("Fail over (planned) "), "{title}");
         for vm in world.state.site_status(SITE).vms {
             assert_eq!((vm.role, vm.request), (ReplicaRole::Standby, None));
         }

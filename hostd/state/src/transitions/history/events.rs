@@ -253,9 +253,12 @@ fn task_event(step: &Step<'_>, task: &Task) -> Option<TimelineEntry> {
     let subject: Option<HistorySubject> = step.state.subject(task.object).or(task.subject.clone());
     let entry = match (&task.phase, &task.migration) {
         (TaskPhase::Failed { error }, _) => {
-            let own = (task.title.clone()).filter(|_| task.kind == TaskKind::BackupCreate);
-            let is_cancelled =
-                step.state.has(Feature::Cancellations) && advice::is_cancellation(&error.message);
+            let is_current = step.state.has(Feature::Cancellations);
+            let own = (task.title.clone()).filter(|_| match task.kind {
+                TaskKind::BackupRestore => is_current,
+                kind => kind == TaskKind::BackupCreate,
+            });
+            let is_cancelled = is_current && advice::is_cancellation(&error.message);
             let result = if is_cancelled { "cancelled" } else { "failed" };
             let title = format!("{} {result}", own.unwrap_or_else(|| task.kind.title()));
             let kind = Kind("task_failed", "warning", &title);
