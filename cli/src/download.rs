@@ -16,7 +16,10 @@ const PAGE: u64 = 4096;
 /// Refuses a path that exists.
 pub(crate) fn check_new(path: &Path) -> Result<(), Failure> {
     match path.symlink_metadata() {
-        Ok(_) => Err(cannot_write(path)(io::ErrorKind::AlreadyExists.into())),
+        Ok(_) => Err(cannot_write(path)(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "it already exists; give another file name, or remove it",
+        ))),
         Err(_) => Ok(()),
     }
 }

@@ -93,7 +93,11 @@ fn a_support_bundle_has_every_host_and_works_without_quorum() {
         assert!(status["period_ms"].is_u64(), "{status}");
         assert!(status["last_pass"]["at"].is_u64(), "{status}");
     }
-    lab.prints(1, "support-bundle all.tar", "could not write");
+    lab.prints(
+        1,
+        "support-bundle all.tar",
+        "exists; give another file name",
+    );
 
     lab.cluster.hosts[1].stop();
     lab.cluster.hosts[2].stop();

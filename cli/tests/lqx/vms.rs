@@ -163,3 +163,15 @@ fn boot_order_and_secure_boot_change_independently() {
     assert_eq!(unlocked["order"], reordered["order"]);
     assert_ne!(unlocked["secure_boot"], true);
 }
+
+#[test]
+fn a_stop_says_when_it_had_to_power_off() {
+    let lab = lab_with_media(1);
+    lab.ok("vm create web --memory 256M --cdrom debian.iso --start");
+    assert!(!lab.ok("vm stop web").contains("powered off"));
+    lab.prints(0, "vm show web", "power-off");
+
+    lab.ok("vm start web");
+    lab.cluster.hosts[0].launcher().unwrap().deaf(true);
+    lab.prints(0, "vm stop web --force-after 1", "was powered off");
+}

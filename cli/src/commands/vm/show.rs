@@ -99,8 +99,17 @@ fn details(vm: &Vm, names: &Names) -> Details {
     details.each("Pending", super::pending::lines(vm));
     details.each("Warning", &vm.warnings);
     let blocked = vm.can.iter().filter(|can| can.why_not.is_some());
-    details.joined("Unavailable now", blocked.map(|can| &can.action));
+    details.joined("Unavailable now", blocked.map(|can| command(&can.action)));
     details
+}
+
+/// The `lqx vm` command for an action of the API.
+fn command(action: &str) -> &str {
+    match action {
+        "kill" => "power-off",
+        "update" => "set",
+        other => other,
+    }
 }
 
 fn machine(details: &mut Details, vm: &Vm, names: &Names) {

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use api::client::Client;
+use api::vms::VmExit;
 use clap::Args;
 
 use super::operation::Target;
 use crate::args::seconds;
 use crate::failure::Failure;
-use crate::output::Output;
+use crate::output::{Output, note};
 
 #[derive(Debug, Args)]
 pub(crate) struct Shutdown {
@@ -35,9 +36,21 @@ impl Shutdown {
             None => client.vm_stop(&target.vm).await?,
             Some(timeout) => client.vm_stop_within(&target.vm, timeout).await?,
         };
+        let id = accepted.object.id;
         target
             .finish(client, accepted, ["stopping", "stopped"], output)
-            .await
+            .await?;
+        // The stop has succeeded, even if the VM can no longer be read.
+        if !target.wait.no_wait
+            && let Ok(vm) = client.vm_get(id).await
+            && vm.last_exit == Some(VmExit::Stopped)
+        {
+            note(&format!(
+                "warning: VM {} was powered off without a guest shutdown",
+                vm.name
+            ));
+        }
+        Ok(())
     }
 
     pub(super) async fn reboot(self, client: &Client, output: Output) -> Result<(), Failure> {
