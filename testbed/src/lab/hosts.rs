@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::{Lab, direct, direct_arguments};
+use super::{Lab, RAFT_ARGUMENTS, direct, direct_arguments};
 use crate::artifacts::dist;
 use crate::machine::{Boot, Machine, MachineConfig};
 use crate::media;
@@ -22,6 +22,7 @@ pub struct HostBuilder {
     memory_mib: Option<u64>,
     disks: Vec<(PathBuf, u32)>,
     qemu_arguments: Vec<String>,
+    has_default_timeouts: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -38,7 +39,7 @@ impl HostBuilder {
         Self::default().memory_mib(STORAGE_HOST_MEMORY_MIB)
     }
 
-    /// Boots a copy of `installed` with firmware. Its kernel needs [`super::RAFT_ARGUMENTS`].
+    /// Boots a copy of `installed` with firmware. Its kernel needs [`RAFT_ARGUMENTS`].
     pub fn firmware(mut self, installed: &Path) -> Self {
         self.source = Source::Firmware(installed.to_owned());
         self
@@ -48,6 +49,12 @@ impl HostBuilder {
     /// whose modules fit only this build's kernel.
     pub fn initramfs(mut self, product: &Path) -> Self {
         self.source = Source::Initramfs(product.to_owned());
+        self
+    }
+
+    /// Uses the product's Raft timeouts in place of [`RAFT_ARGUMENTS`]. Needs a direct boot.
+    pub fn default_timeouts(mut self) -> Self {
+        self.has_default_timeouts = true;
         self
     }
 
@@ -101,6 +108,11 @@ impl HostBuilder {
                 ..direct(folder, disk)?
             },
         };
+        if let Boot::Direct { arguments, .. } = &mut config.boot
+            && self.has_default_timeouts
+        {
+            *arguments = arguments.replace(RAFT_ARGUMENTS, "");
+        }
         config.cpus = self.cpus.unwrap_or(config.cpus);
         config.memory_mib = self.memory_mib.unwrap_or(config.memory_mib);
         config

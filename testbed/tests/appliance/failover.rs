@@ -10,14 +10,14 @@ mod working_io;
 
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use api::client::Client;
 use api::vms::{BootSpec, CMDLINE_LEN_MAX};
 use serde_json::json;
 use testbed::block_servers::BlockServer;
 use testbed::cluster::{form, leader};
-use testbed::expect::secs;
-use testbed::lab::{Lab, RAFT_ARGUMENTS, lab_test_within};
+use testbed::expect::{eventually, secs};
+use testbed::lab::{HostBuilder, Lab, lab_test_within};
 use testbed::network::Network;
 use testbed::verifier;
 
@@ -219,30 +219,42 @@ fn faults_that_a_host_survives_cause_none() -> Result<()> {
     run("failover_survived_faults", &STAYS.join(","))
 }
 
-/// Measures the time from a power cut to the VM's start on another host.
+/// Measures the time from a power cut until the VM has another host, and until it runs there.
 #[test]
 #[ignore = "on request: `make testbed ONLY=figures_of_power_cuts`"]
 fn figures_of_power_cuts() -> Result<()> {
     const CUTS: usize = 10;
     lab_test_within("figures_of_power_cuts", secs(2400), async |lab| {
         lab.nfs_server()?;
-        boot_cluster(lab).await?;
+        let machines = lab.start_hosts(&vec![HostBuilder::default().default_timeouts(); 3])?;
+        form(lab, machines).await?;
         let mut trial = Trial::start(lab, Storage::Nfs, false).await?;
-        println!("{RAFT_ARGUMENTS}, and a lease of ten elections");
-        let mut times = Vec::new();
-        while times.len() < CUTS {
+        let (mut assigned, mut running) = (Vec::new(), Vec::new());
+        for number in 1..=CUTS {
             let (home, before, api) = trial.home().await?;
+            let was_leader = leader(trial.lab.appliances()).await? == home;
             cut_power(trial.lab, home)?;
             let cut = Instant::now();
+            let reassigned = eventually("the VM has another host", secs(600), async || {
+                let vm = api.vm_get(before.id).await?;
+                Ok((vm.host != before.host).then(|| cut.elapsed()))
+            })
+            .await?;
             trial.runs_elsewhere(&before, &api).await?;
-            times.push(cut.elapsed());
-            println!("cut {}: {:.1?}", times.len(), cut.elapsed());
+            let runs = cut.elapsed();
+            println!(
+                "cut {number} (leader: {was_leader}): assigned {reassigned:.1?}, running {runs:.1?}"
+            );
+            assigned.push(reassigned);
+            running.push(runs);
             switch_on(trial.lab, home)?;
             trial.is_healthy().await?;
         }
-        times.sort();
-        let (median, longest) = (times[CUTS / 2], times.last().context("no cut")?);
-        println!("{CUTS} power cuts: median {median:.1?}, longest {longest:.1?}");
+        for (what, mut times) in [("assigned", assigned), ("running", running)] {
+            times.sort();
+            let (least, median, most) = (times[0], times[CUTS / 2], times[CUTS - 1]);
+            println!("{what}: {least:.1?} to {most:.1?}, median {median:.1?}");
+        }
         Ok(())
     })
 }
