@@ -3,6 +3,7 @@
 //! A blocked read cannot be cancelled. Its thread stays with the disk and repeats the read until
 //! the disk answers in time. Other probes skip that disk meanwhile.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
@@ -16,6 +17,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 /// The disks that are being read, and their deadlines. Like the threads, this is per process.
 static READS: Mutex<Vec<(Block, Instant)>> = Mutex::new(Vec::new());
+/// The path and label of each disk that has ever missed a deadline.
+static LATE: Mutex<BTreeSet<(PathBuf, String)>> = Mutex::new(BTreeSet::new());
 
 /// The result of `read` for each disk, or `None` if the disk does not respond.
 pub(crate) fn each<T: Send + 'static>(disks: &[Block], read: fn(&Block) -> T) -> Vec<Option<T>> {
@@ -30,6 +33,13 @@ pub fn unresponsive(roots: &Roots) -> Vec<String> {
     labels.sort();
     labels.dedup();
     labels
+}
+
+/// Like [`unresponsive`], but also the disks that have since recovered, failed or vanished.
+pub(crate) fn ever_unresponsive(roots: &Roots) -> Vec<String> {
+    let late = lock(&LATE);
+    let own = late.iter().filter(|(path, _)| path.starts_with(&roots.dev));
+    own.map(|(_, label)| label.clone()).collect()
 }
 
 /// The devices that may be an installer medium or a seed. Virtual media can be slow but working.
@@ -87,8 +97,14 @@ fn each_within<T: Send + 'static>(
     };
     let answers: Vec<_> = disks.iter().map(start).collect();
     let left = || until.saturating_duration_since(Instant::now());
-    let results = answers.iter().map(|it| it.recv_timeout(left()).ok());
-    results.collect()
+    let receive = |(disk, answer): (&Block, &mpsc::Receiver<T>)| {
+        let result = answer.recv_timeout(left()).ok();
+        if result.is_none() {
+            lock(&LATE).insert((disk.path.clone(), label(disk)));
+        }
+        result
+    };
+    disks.iter().zip(&answers).map(receive).collect()
 }
 
 #[cfg(test)]

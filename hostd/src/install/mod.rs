@@ -222,9 +222,8 @@ impl Installer {
         }
         let until = tokio::time::Instant::now() + MEDIA_WAIT;
         let disks_until = tokio::time::Instant::now() + SLOW_DISK_WAIT;
-        let mut slow = Vec::new();
         loop {
-            slow.extend(probe::unresponsive(&self.inner.environment.roots));
+            let slow = probe::unresponsive(&self.inner.environment.roots);
             match self.start_from(request.clone(), Origin::Seed).await {
                 // Disk or medium: USB takes its time after power-on, and here nobody presses a key again.
                 Err(error)
@@ -234,7 +233,7 @@ impl Installer {
                     tokio::time::sleep(MEDIA_POLL).await;
                 }
                 Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::Invalid) => {
-                    if !self.await_slow_disks(&mut slow, disks_until).await {
+                    if !self.await_slow_disk(slow, disks_until).await {
                         return Err(error);
                     }
                 }
@@ -471,9 +470,16 @@ impl Inner {
             return Err(existing.refusal());
         }
         let chosen = choose(request, &candidates, &media).map_err(|it| ApiError::from(&it))?;
+        // A hung disk usually ends by failing or vanishing, which says nothing about its content.
+        let mut unread = probe::ever_unresponsive(&self.environment.roots);
+        for disk in &candidates {
+            if !matches!(disk.content, Content::Unreadable(_)) {
+                unread.retain(|label| *label != probe::label(&disk.block));
+            }
+        }
         if origin == Origin::Seed
             && chosen.block.serial != request.disk.trim()
-            && let Some(disk) = probe::unresponsive(&self.environment.roots).first()
+            && let Some(disk) = unread.first()
         {
             return Err(ApiError::new(
                 ErrorCode::Invalid,

@@ -14,7 +14,6 @@ use tracing::{info, warn};
 
 use super::seed::{self, Seed, SeedError, SeedPlace};
 use super::{Environment, Installer, MEDIA_POLL, MEDIA_WAIT, blocking};
-use crate::host::content::Content;
 use crate::host::efivars::{self, GLOBAL};
 use crate::host::{Roots, inventory, probe, text};
 use crate::network::address::Management;
@@ -105,30 +104,23 @@ impl Installer {
         }
     }
 
-    /// Waits for the disks that do not respond, which include `slow`. Returns whether the seed may
-    /// be tried again: there were such disks, all can be read now, and nobody has pressed a key.
-    pub(super) async fn await_slow_disks(&self, slow: &mut Vec<String>, until: Instant) -> bool {
-        let (inner, mut slow) = (self.inner.clone(), std::mem::take(slow));
-        let mut waiting = probe::unresponsive(&inner.environment.roots);
-        if (slow.is_empty() && waiting.is_empty()) || Instant::now() >= until {
+    /// Waits until one of the unresponsive disks, or of `slow`, answers or fails. Returns `false`
+    /// if there is none, if `until` passes, or if an operator presses a key.
+    pub(super) async fn await_slow_disk(&self, mut slow: Vec<String>, until: Instant) -> bool {
+        let unresponsive = || probe::unresponsive(&self.inner.environment.roots);
+        slow.extend(unresponsive());
+        if slow.is_empty() {
             return false;
         }
-        info!(disks = ?waiting, "waiting for disks to respond");
-        inner.awaits_seed.store(true, SeqCst);
-        while !waiting.is_empty() && inner.awaits_seed.load(SeqCst) && Instant::now() < until {
-            slow.append(&mut waiting);
+        info!(disks = ?unresponsive(), "waiting for disks to respond");
+        let (is_awaited, mut has_changed) = (&self.inner.awaits_seed, false);
+        is_awaited.store(true, SeqCst);
+        while !has_changed && is_awaited.load(SeqCst) && Instant::now() < until {
             sleep(MEDIA_POLL).await;
-            waiting = probe::unresponsive(&inner.environment.roots);
+            let still = unresponsive();
+            has_changed = slow.iter().any(|disk| !still.contains(disk));
         }
-        // A disk that has failed or vanished may hold a finished install, or be the seed's target.
-        let are_readable = move || {
-            let mut disks = inner.candidates();
-            disks.retain(|it| !matches!(it.content, Content::Unreadable(_)));
-            let readable: Vec<_> = disks.iter().map(|it| probe::label(&it.block)).collect();
-            Ok(slow.iter().all(|disk| readable.contains(disk)))
-        };
-        let is_ready = waiting.is_empty() && blocking(are_readable).await.unwrap_or(false);
-        self.inner.awaits_seed.swap(false, SeqCst) && is_ready
+        is_awaited.swap(false, SeqCst) && has_changed
     }
 
     /// Returns `None` once the operator has pressed a key.

@@ -70,8 +70,12 @@ async fn a_slow_disk_that_vanishes_keeps_a_seed_from_other_disks() {
     // It may have held the finished install, under the name that the seed gives.
     fs::remove_file(machine.roots.dev.join("sda")).unwrap();
     machine.disk("sdb", DISK_LEN_MIN, "S-2");
-    let error = machine.installer().unattended(seed("sdb")).await;
-    let error = error.unwrap_err();
-    assert!(error.message.contains("finished install"), "{error:?}");
-    assert_blank(&machine, "sdb");
+    // The second seed starts after the probe has given up on the disk.
+    for _ in 0..2 {
+        let error = machine.installer().unattended(seed("sdb")).await;
+        let error = error.unwrap_err();
+        assert!(error.message.contains("finished install"), "{error:?}");
+        assert_blank(&machine, "sdb");
+    }
+    machine.installer().unattended(seed("S-2")).await.unwrap();
 }
