@@ -107,7 +107,7 @@ fn details(vm: &Vm, names: &Names) -> Details {
 fn command(action: &str) -> &str {
     match action {
         "kill" => "power-off",
-        "update" => "set",
+        "update" => "set (some settings)",
         other => other,
     }
 }
