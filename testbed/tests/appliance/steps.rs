@@ -62,7 +62,21 @@ impl Progress {
 /// Powers a VM off and deletes it with its volumes, so that the next step can use their names.
 pub async fn remove_vm(api: &Client, name: &str) -> Result<()> {
     let vm = api.vm_get(name).await?;
-    api.task_wait(api.vm_kill(name).await?.task, BOOT).await?;
+    match api.vm_kill(name).await {
+        // A host that has just rejoined may not learn the outcome. The VM's phase shows it.
+        Err(error) if error.code() == Some(api::ErrorCode::Timeout) => {
+            println!("the outcome of the power-off is unknown: {error}");
+            eventually("the VM is powered off", BOOT, async || {
+                if api.vm_get(name).await?.phase == api::vms::VmPhase::Stopped {
+                    return Ok(Some(()));
+                }
+                api.vm_kill(name).await?;
+                Ok(None)
+            })
+            .await?;
+        }
+        accepted => drop(api.task_wait(accepted?.task, BOOT).await?),
+    }
     // A migration's clean-up can delay a deletion.
     let delete = async || Ok(Some(api.vm_delete(name).await?.task));
     let task = eventually("the VM can be deleted", BOOT, delete).await?;
