@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::FileExt as _;
 
+use super::power_cuts::CutDisk;
 use super::*;
 use crate::host::discover::Discovered;
 use crate::install::plan::render;
