@@ -47,7 +47,7 @@ pub struct Rootfs {
 /// The image's os-release, also the UKI's `.osrel`.
 pub fn os_release(version: &str) -> String {
     format!(
-        "NAME=limiquantix\nID=limiquantix\nIMAGE_ID=limiquantix\nVERSION_ID={version}\nIMAGE_VERSION={version}\nPRETTY_NAME=\"limiquantix {version}\"\nHOME_URL=\"https://github.com/limiquantix\"\n"
+        "NAME=limiquantix\nID=limiquantix\nIMAGE_ID=limiquantix\nVERSION_ID={version}\nIMAGE_VERSION={version}\nPRETTY_NAME=\"limiquantix {version}\"\n"
     )
 }
 
