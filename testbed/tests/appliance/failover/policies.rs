@@ -35,6 +35,10 @@ impl Site {
         lqx.login(trial.lab, (doomed + 1) % 3)?;
         let host = async |offset: usize| api.host_get(trial.hosts[(doomed + offset) % 3]).await;
         let hosts = [host(0).await?, host(1).await?, host(2).await?];
+        // Placement avoids a host that was lost three times in earlier steps. Reset that count.
+        for host in &hosts {
+            lqx.ends(0, &format!("host maintenance off {}", host.name))?;
+        }
         Ok(Self {
             lqx,
             api,
