@@ -19,7 +19,7 @@ tree=$work/$name
 install -D -m 644 -t "$tree" "$dist/sbom.cdx.json"
 install -D -m 755 "$lqx" "$tree/bin/lqx"
 install -m 644 -t "$tree" "$dist"/{limiquantix.iso,limiquantix.efi} "$repository/LICENSE"
-install -D -m 644 -t "$tree/pxe" "$dist"/pxe/*
+install -D -m 644 -t "$tree/pxe" "$dist"/pxe/* "$repository/pxe/dnsmasq.example.conf"
 if [ -d "$dist/integrations" ]; then cp -r "$dist/integrations/." "$tree/integrations"; fi
 mkdir "$tree/completions"
 "$tree/bin/lqx" completions bash >"$tree/completions/lqx.bash"

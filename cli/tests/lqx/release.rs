@@ -39,6 +39,7 @@ fn the_release_archive_verifies_and_its_lqx_runs_outside_the_checkout() {
         "limiquantix.iso",
         "limiquantix.efi",
         "pxe/boot.ipxe",
+        "pxe/dnsmasq.example.conf",
     ] {
         assert!(text.contains(&format!("\n{file}: OK")), "{text}");
     }
@@ -72,4 +73,17 @@ fn the_single_downloads_verify_and_add_up_to_the_archive() {
         .output()
         .unwrap();
     assert!(run.status.success(), "{run:?}");
+}
+
+#[test]
+fn man_pages_name_the_program_and_keep_the_lines_of_examples() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut lqx = Command::new(env!("CARGO_BIN_EXE_lqx"));
+    let run = lqx.arg("man-pages").arg(dir.path()).output().unwrap();
+    assert!(run.status.success(), "{run:?}");
+    let page = fs::read_to_string(dir.path().join("lqx-vm-create.1")).unwrap();
+    let unfilled = page.split_once("\n.nf\n").expect("no unfilled text").1;
+    assert!(unfilled.contains("\n  lqx vm create web "), "{unfilled}");
+    let footer = concat!("\"lqx ", env!("CARGO_PKG_VERSION"), '"');
+    assert!(page.contains(footer), "{page}");
 }
