@@ -129,10 +129,18 @@ pub async fn rules_survive_a_failover(trial: &mut Trial<'_>) -> Result<()> {
     cut_power(trial.lab, site.doomed)?;
     site.restarts_on("db1", other).await?;
     site.restarts_on("cache", emptiest).await?;
-    let waiting = site.has_condition(VM, "waits_for_vms").await?;
+    // `db1` stops holding the VM back once it runs.
+    let only_ballast = |vm: &Vm| {
+        let cause = vm.condition.as_ref().map(|it| it.cause.as_str());
+        cause == Some("the VM is waiting for `ballast` to start")
+    };
+    let waiting = site.until(VM, "waits for `ballast`", only_ballast).await?;
     ensure!(waiting.phase == VmPhase::Starting, "{waiting:?}");
     remove_vm(&site.api, "ballast").await?;
-    site.restarts_on(VM, emptiest).await?;
+    // The wait would also end by itself, after five minutes.
+    tokio::time::timeout(secs(90), site.restarts_on(VM, emptiest))
+        .await
+        .context("removing the dependency did not end the wait")??;
     trial.has_booted(&site.api).await?;
 
     switch_on(trial.lab, site.doomed)?;
@@ -175,10 +183,10 @@ pub async fn a_dead_host_is_removed(trial: &mut Trial<'_>) -> Result<()> {
     trial.has_booted(&site.api).await?;
 
     let delete = format!("host delete {}", doomed.name);
-    site.lqx.ends(1, &delete)?;
-    let preview = site.lqx.call(&format!("{delete} --force --dry-run"))?;
-    let preview = String::from_utf8(preview.stdout).context("the preview")?;
-    ensure!(preview.contains("local"), "the preview omits a lost VM");
+    let refusal = site.lqx.ends(1, &delete)?;
+    ensure!(refusal.contains("would lose vm `local`"), "{refusal}");
+    let preview = site.run(&format!("{delete} --force --dry-run"))?;
+    ensure!(preview.contains("vm `local`"), "{preview}");
     site.api.vm_get("local").await?;
     site.run(&format!("{delete} --force"))?;
     eventually("the host and its local VM are gone", BOOT, async || {
