@@ -1,4 +1,7 @@
-"""The integrations still offer what each release offered. See `compat/README.md`."""
+"""The integrations still offer what the baseline offered, and Terraform reads each recorded state.
+
+See `compat/README.md`.
+"""
 
 import base64
 import json
@@ -9,21 +12,14 @@ import surface
 from conftest import REPOSITORY
 from test_terraform import Workspace
 
-RELEASES = [REPOSITORY / "compat" / it for it in ["ea1d05a9", "28494fb5", "e9225f4b"]]
-# Release e9225f4b has the Ansible options and the Terraform provider of its predecessor.
-WITH_OWN_TOOLS = [it for it in RELEASES if it.name != "e9225f4b"]
+BASELINE = REPOSITORY / "compat/b61f664f"
 # A cloud-init instance ID is a UUID with a number as its suffix.
 ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-\d+)?|[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
-def for_each(releases):
-    return pytest.mark.parametrize("recorded", releases, ids=lambda it: it.name)
-
-
-@for_each(RELEASES)
-def test_the_python_client_keeps_its_names_and_parameters(recorded, monkeypatch):
+def test_the_python_client_keeps_its_names_and_parameters(monkeypatch):
     monkeypatch.syspath_prepend(REPOSITORY / "target/python")
-    assert surface.broken((recorded / "python-client.txt").read_text(), surface.python()) == []
+    assert surface.broken((BASELINE / "python-client.txt").read_text(), surface.python()) == []
 
 
 def variants(node):
@@ -36,11 +32,10 @@ def variants(node):
     return members | set(node.get("enum", [])) | variants(list(node.values()))
 
 
-@for_each(RELEASES)
-def test_the_python_client_can_read_every_enum_of_its_release(recorded):
+def test_the_python_client_can_read_every_enum_of_its_release():
     old, new = (
         json.loads((it / "openapi.json").read_text())["components"]["schemas"]
-        for it in [recorded, REPOSITORY / "api"]
+        for it in [BASELINE, REPOSITORY / "api"]
     )
     added = {}
     for name, schema in old.items():
@@ -48,30 +43,19 @@ def test_the_python_client_can_read_every_enum_of_its_release(recorded):
         current = [new[name]["properties"][it] for it in fields] or new[name]
         if values := variants(current) - variants(schema):
             added[name] = values
-    # Hosts adapt actions, task kinds, buses and NIC models (`released_clients.rs`).
-    assert added.pop("Action") == {"backup_files"}
-    added.pop("TaskKind", None)
-    added.pop("DiskBus", None)
-    added.pop("NicModel", None)
     # Only requests hold these.
-    added.pop("MachineType", None)
-    added.pop("NicUpdate", None)
-    added.pop("VerificationGroup", None)
-    added.pop("VmSetting", None)
-    # Replies show a warm import as `copy`.
-    adapted = {"ImportMode": {"warm"}} if recorded.name == "ea1d05a9" else {}
-    assert added == adapted, "use a new field, or adapt the reply"
+    for name in ["MachineType", "NicUpdate", "VerificationGroup", "VmSetting"]:
+        added.pop(name, None)
+    assert added == {}, "the released client rejects these values in a reply"
 
 
-@for_each(WITH_OWN_TOOLS)
-def test_the_ansible_collection_keeps_its_options(recorded, monkeypatch):
+def test_the_ansible_collection_keeps_its_options(monkeypatch):
     monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
-    assert surface.broken((recorded / "ansible-options.txt").read_text(), surface.ansible()) == []
+    assert surface.broken((BASELINE / "ansible-options.txt").read_text(), surface.ansible()) == []
 
 
-@for_each(WITH_OWN_TOOLS)
-def test_a_removal_a_changed_default_and_a_new_requirement_are_detected(recorded):
-    text = (recorded / "ansible-options.txt").read_text()
+def test_a_removal_a_changed_default_and_a_new_requirement_are_detected():
+    text = (BASELINE / "ansible-options.txt").read_text()
     changed = {item: set(rest) for item, *rest in map(str.split, text.splitlines())}
     del changed["vm_power.shutdown_timeout"]
     changed["vm_power.force"] = {"type=bool", "default=true"}
@@ -133,15 +117,18 @@ def with_ids_of(current, released):
     return state
 
 
-@for_each(WITH_OWN_TOOLS)
-def test_terraform_keeps_its_schema_and_plans_no_change_for_a_released_state(
-    recorded, start_cluster
-):
+def test_terraform_keeps_its_schema_and_applies_a_released_configuration(start_cluster):
+    cluster = start_cluster(hosts=1)
+    apply_configuration(cluster, (BASELINE / "terraform.tf").read_text())
+    schema = surface.terraform(cluster.run("tofu providers schema -json"))
+    assert surface.broken((BASELINE / "terraform-schema.txt").read_text(), schema) == []
+
+
+@pytest.mark.parametrize("name", ["ea1d05a9", "28494fb5"])
+def test_terraform_plans_no_change_for_a_released_state(name, start_cluster):
+    recorded = REPOSITORY / "compat" / name
     cluster = start_cluster(hosts=1)
     workspace = apply_configuration(cluster, (recorded / "terraform.tf").read_text())
-    schema = surface.terraform(cluster.run("tofu providers schema -json"))
-    assert surface.broken((recorded / "terraform-schema.txt").read_text(), schema) == []
-
     path = cluster.home / "terraform.tfstate"
     released = json.loads((recorded / "terraform-state.json").read_text())
     path.write_text(json.dumps(with_ids_of(json.loads(path.read_text()), released)))

@@ -1,42 +1,13 @@
-//! The API still offers every route, parameter, field, enum value and error code of each release,
-//! and the crate every public item. Full literals of its request types still compile.
+//! The API still offers every route, parameter, field, enum value and error code of the baseline
+//! in `compat/`.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-#[allow(warnings, clippy::all, reason = "generated, and only compiled")]
-mod public_items {
-    mod v0_2 {
-        include!("../../../compat/584e83a/api-items.in");
-    }
-    mod v0_3 {
-        include!("../../../compat/ea1d05a9/api-items.in");
-    }
-    mod v0_4 {
-        include!("../../../compat/28494fb5/api-items.in");
-    }
-    mod v0_4_literals {
-        include!("../../../compat/28494fb5/api-literals.in");
-    }
-    mod v0_5 {
-        include!("../../../compat/e9225f4b/api-items.in");
-    }
-    mod v0_5_literals {
-        include!("../../../compat/e9225f4b/api-literals.in");
-    }
-}
-
-/// The documents of all releases, oldest first.
-fn released() -> [Value; 5] {
-    [
-        include_str!("../../../compat/c59b34e/openapi.json"),
-        include_str!("../../../compat/584e83a/openapi.json"),
-        include_str!("../../../compat/ea1d05a9/openapi.json"),
-        include_str!("../../../compat/28494fb5/openapi.json"),
-        include_str!("../../../compat/e9225f4b/openapi.json"),
-    ]
-    .map(|text| serde_json::from_str(text).expect("valid JSON"))
+fn released() -> Value {
+    let text = include_str!("../../../compat/b61f664f/openapi.json");
+    serde_json::from_str(text).expect("valid JSON")
 }
 
 /// Flattens a node into statements of the form `path=value`. References and compositions are
@@ -158,28 +129,13 @@ fn breaking_changes(old: &Value, new: &Value) -> Vec<String> {
 
 #[test]
 fn the_released_api_is_still_offered() {
-    let (mut releases, new) = (released(), api::openapi::document());
-    // Release c59b34e documented these two as `text/plain`, but sent the types below.
-    for (path, sent, schema) in [
-        ("/metrics", "application/openmetrics-text", "string"),
-        ("/api/v1/openapi.json", "application/json", "object"),
-    ] {
-        releases[0]["paths"][path]["get"]["responses"]["200"]["content"] =
-            json!({sent: {"schema": {"type": schema}}});
-    }
-    for old in releases {
-        let changes = breaking_changes(&old, &new);
-        assert!(
-            changes.is_empty(),
-            "{}: {changes:#?}",
-            old["info"]["version"]
-        );
-    }
+    let changes = breaking_changes(&released(), &api::openapi::document());
+    assert!(changes.is_empty(), "{changes:#?}");
 }
 
 #[test]
 fn breaking_changes_are_detected() {
-    let [old, ..] = released();
+    let old = released();
     for (pointer, value) in [
         ("/paths/~1api~1v1~1audit", json!({})),
         ("/paths/~1api~1v1~1audit/get/parameters", json!([])),

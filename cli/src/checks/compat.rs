@@ -2,6 +2,7 @@
 //!
 //! A recorded line is `COMMAND`, or `COMMAND: ARGUMENT PROPERTY...` as in [`properties`].
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::{Arg, ArgAction, Command};
@@ -9,13 +10,7 @@ use clap::{Arg, ArgAction, Command};
 use crate::commands::tree;
 use crate::config::Config;
 
-const RELEASES: [&str; 5] = [
-    include_str!("../../../compat/c59b34e/lqx-commands.txt"),
-    include_str!("../../../compat/584e83a/lqx-commands.txt"),
-    include_str!("../../../compat/ea1d05a9/lqx-commands.txt"),
-    include_str!("../../../compat/28494fb5/lqx-commands.txt"),
-    include_str!("../../../compat/e9225f4b/lqx-commands.txt"),
-];
+const RELEASED: &str = include_str!("../../../compat/b61f664f/lqx-commands.txt");
 
 /// The spellings of an option, or the position and meaning of a positional argument.
 fn spellings(arg: &Arg) -> Vec<String> {
@@ -95,14 +90,10 @@ fn broken(mut root: Command, recorded: &str) -> Vec<&str> {
 
 #[test]
 fn every_released_command_and_flag_is_still_accepted() {
-    // In every release, `vm upgrade-machine` defaults to the latest machine type.
+    // `vm upgrade-machine` defaults to the latest machine type.
     let latest = format!("default={}", api::vms::MachineType::LATEST.as_str());
-    for recorded in RELEASES {
-        let recorded = recorded
-            .replace("default=q35-lqx-3", &latest)
-            .replace("default=q35-lqx-2", &latest);
-        assert_eq!(broken(tree(), &recorded), [""; 0]);
-    }
+    let recorded = RELEASED.replace("default=q35-lqx-4", &latest);
+    assert_eq!(broken(tree(), &recorded), [""; 0]);
 }
 
 #[test]
@@ -118,7 +109,9 @@ fn a_removed_command_a_changed_flag_and_a_new_requirement_are_detected() {
         .mut_subcommand("version", |command| {
             command.arg(Arg::new("new").required(true))
         });
-    assert_eq!(broken(changed, RELEASES[0]).len(), 4);
+    let lines = broken(changed, RELEASED).into_iter();
+    let commands = BTreeSet::from_iter(lines.filter_map(|it| it.split([' ', ':']).nth(1)));
+    assert_eq!(commands, ["events", "login", "logout", "version"].into());
 }
 
 #[test]

@@ -1,7 +1,5 @@
-//! Scripts, programs and backups of each release since 0.2.0 keep working. See `compat/README.md`.
-
-#[path = "../../../compat/584e83a/client.rs"]
-mod released_client;
+//! Scripts for the baseline release keep working, and the backups of each release since 0.2.0
+//! restore. See `compat/README.md`.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -15,16 +13,13 @@ use serde_json::{Value, json};
 
 use crate::lab::{Lab, repository};
 
+/// The release whose interfaces are kept.
+const BASELINE: &str = "b61f664f";
 const RELEASES: [&str; 4] = ["584e83a", "ea1d05a9", "28494fb5", "e9225f4b"];
 const PASSPHRASE: &str = "compatibility fixture";
 const MIB: usize = 1 << 20;
-/// Released commands that a correction in `docs/compatibility.md` refuses: the command, the refusal's
-/// hint, and the option that the command needs now.
-const CORRECTED: [(&str, &str, &str); 1] = [(
-    "pool set store --portals other.invalid",
-    "enter the CHAP secret again",
-    "--secret-file key",
-)];
+/// The words that mark a command of the script as safe to repeat.
+const QUERIES: [&str; 6] = ["diagnose", "list", "sensors", "show", "status", "usage"];
 
 fn recorded(release: &str, name: &str) -> PathBuf {
     repository().join("compat").join(release).join(name)
@@ -62,7 +57,7 @@ fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
 }
 
 /// The recorded lines, `NAME TYPE LABEL...`, that the exposition does not satisfy.
-fn missing_metrics(release: &str, exposition: &str) -> Vec<String> {
+fn missing_metrics(exposition: &str) -> Vec<String> {
     let label = Regex::new(r#"[{,]([a-z_]+)=""#).unwrap();
     let is_exposed = |line: &str| {
         let words: Vec<_> = line.split(' ').collect();
@@ -75,7 +70,7 @@ fn missing_metrics(release: &str, exposition: &str) -> Vec<String> {
             words[2..].iter().all(|name| labels.contains(name))
         })
     };
-    let released = fs::read_to_string(recorded(release, "metrics.txt")).unwrap();
+    let released = fs::read_to_string(recorded(BASELINE, "metrics.txt")).unwrap();
     let missing = released.lines().filter(|line| !is_exposed(line));
     missing.map(str::to_owned).collect()
 }
@@ -94,15 +89,8 @@ fn until_empty(may_wait: bool, mut check: impl FnMut() -> Vec<String>) -> Vec<St
 
 #[test]
 fn a_released_script_finds_every_json_field_and_metric() {
-    std::thread::scope(|scope| {
-        for (release, hosts) in RELEASES.into_iter().zip([2, 3, 3, 3]) {
-            scope.spawn(move || run_script(release, hosts));
-        }
-    });
-}
-
-fn run_script(release: &str, hosts: usize) {
-    let lab = Lab::start(hosts);
+    let lab = Lab::start(3);
+    let ups = crate::ups::serve().to_string();
     let second_site = LazyCell::new(|| Lab::start(1));
     fs::write(lab.file("key"), "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==").unwrap();
     fs::write(lab.file("disk.raw"), vec![1; MIB]).unwrap();
@@ -110,7 +98,7 @@ fn run_script(release: &str, hosts: usize) {
     fs::write(lab.file("update.efi"), "simulated version 99.0.0 live").unwrap();
     fs::write(lab.file("apply.json"), r#"{"settings":{"memory":128}}"#).unwrap();
 
-    let script = fs::read_to_string(recorded(release, "lqx-json.txt")).unwrap();
+    let script = fs::read_to_string(recorded(BASELINE, "lqx-json.txt")).unwrap();
     let (mut output, mut missing) = (Value::Null, Vec::new());
     for step in script.split("\nlqx ").skip(1) {
         let (command, released) = step.split_once('\n').unwrap_or((step, ""));
@@ -118,46 +106,31 @@ fn run_script(release: &str, hosts: usize) {
             Some(command) => (&*second_site, command),
             None => (&lab, command),
         };
-        let mut command = command
+        let command = command
             .replace("{id}", output[0]["id"].as_str().unwrap_or_default())
-            .replace("{code}", output["code"].as_str().unwrap_or_default());
-        if let Some((_, hint, option)) = CORRECTED.iter().find(|it| it.0 == command) {
-            lab.prints(1, &command, hint);
-            command = format!("{command} {option}");
-        }
+            .replace("{code}", output["code"].as_str().unwrap_or_default())
+            .replace("{ups}", &ups);
         if command.ends_with("-stdin") {
             let mut lqx = lab.spawn(&format!("{command} -o json"));
             lqx.input(&format!("{PASSPHRASE}\n")).exits(0);
             continue;
         }
         // Some fields of a query appear only after the hosts' next measurement.
-        let is_query =
-            (command.split(' ')).any(|word| matches!(word, "list" | "show" | "status" | "usage"));
+        let is_query = command.split(' ').any(|word| QUERIES.contains(&word));
         let lost = until_empty(is_query && missing.is_empty(), || {
             output = lab.json(&command);
             let mut found = BTreeSet::new();
             fields(&output, ".", &mut found);
             let lost = (released.split_whitespace()).filter(|field| !found.contains(*field));
-            // The only warning about the VM `esx` was that UEFI could not boot from PVSCSI.
-            let shows_esx = command == "vm list" || command.split(' ').any(|word| word == "esx");
-            let lost = lost.filter(|field| !(shows_esx && field.ends_with(".warnings[]:string")));
             lost.map(|field| format!("lqx {command}: {field}"))
                 .collect()
         });
         missing.extend(lost);
     }
     missing.extend(until_empty(missing.is_empty(), || {
-        missing_metrics(release, text(&lab.json("metrics")["metrics"]))
+        missing_metrics(text(&lab.json("metrics")["metrics"]))
     }));
-    assert!(missing.is_empty(), "{release}: {missing:#?}");
-}
-
-#[test]
-fn a_program_for_the_released_client_runs() {
-    let lab = Lab::start(1);
-    let address = lab.cluster.hosts[0].address.to_string();
-    let program = released_client::run(&address, &lab.cluster.password.0);
-    lab.runtime.block_on(program).unwrap();
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
 /// A cluster with the recorded repository `name` as its backup target, and the release's view of

@@ -1,12 +1,12 @@
 //! `lqx ups`, with a server that has one UPS on mains power.
 
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 
 use crate::lab::Lab;
 
-#[test]
-fn a_ups_is_read_before_it_is_added() {
+/// Starts a server for the device `ups`.
+pub fn serve() -> SocketAddr {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = server.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -21,6 +21,12 @@ fn a_ups_is_read_before_it_is_added() {
             }
         }
     });
+    address
+}
+
+#[test]
+fn a_ups_is_read_before_it_is_added() {
+    let address = serve();
     let lab = Lab::start(1);
     lab.prints(1, "ups add rack nas", "DEVICE@SERVER");
     lab.prints(1, &format!("ups add rack other@{address}"), "UNKNOWN-UPS");

@@ -28,32 +28,6 @@ use crate::guest::swtpm::swtpm;
 use crate::guest::tap::tap;
 use crate::guest::{Guest, PATIENCE, Spec, file, kvm, opened};
 
-#[allow(
-    warnings,
-    let_underscore_lock,
-    clippy::all,
-    clippy::undocumented_unsafe_blocks,
-    reason = "generated, and only compiled"
-)]
-#[allow(unsafe_code)] // UNSAFETY: the calls of unsafe functions never run.
-mod public_items {
-    mod v0_2 {
-        include!("../../../compat/584e83a/vmm-items.in");
-    }
-    mod v0_3 {
-        include!("../../../compat/ea1d05a9/vmm-items.in");
-    }
-    mod v0_4 {
-        include!("../../../compat/28494fb5/vmm-items.in");
-    }
-    mod v0_4_literals {
-        include!("../../../compat/28494fb5/vmm-literals.in");
-    }
-    mod v0_5 {
-        include!("../../../compat/e9225f4b/vmm-items.in");
-    }
-}
-
 const STREAMS: usize = 3;
 /// Marks a frame that the destination sent.
 const REPLY: u8 = 0x80;
