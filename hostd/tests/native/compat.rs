@@ -47,7 +47,9 @@ use vmm::lease::Lease;
 /// The release whose interfaces are kept.
 const BASELINE: &str = "b61f664f";
 /// Oldest first.
-const RELEASES: [&str; 5] = ["c59b34e", "584e83a", "ea1d05a9", "28494fb5", "e9225f4b"];
+const RELEASES: [&str; 6] = [
+    "c59b34e", "584e83a", "ea1d05a9", "28494fb5", "e9225f4b", "b61f664f",
+];
 /// Replaying a log regenerates these texts, whose wording may change.
 const PROSE: [&str; 4] = ["cause", "next", "message", "hint"];
 
@@ -162,6 +164,7 @@ async fn the_raft_log_and_snapshot_yield_the_released_state_and_accept_writes() 
 fn a_snapshot_and_every_logged_command_encode_to_the_released_bytes() {
     assert_same_encoding("28494fb5", 5);
     assert_same_encoding("e9225f4b", 6);
+    assert_same_encoding("b61f664f", 7);
 }
 
 fn assert_same_encoding(release: &'static str, level: u32) {
@@ -182,6 +185,42 @@ fn assert_same_encoding(release: &'static str, level: u32) {
     for released in commands.trim_end().split('\n') {
         let logged: Logged = serde_json::from_str(released).unwrap();
         assert_eq!(serde_json::to_string(&logged).unwrap(), released);
+    }
+}
+
+#[test]
+fn a_snapshot_or_log_of_level_7_has_its_schedules_policies_and_plans() {
+    let fixture = Fixture::unpack("b61f664f");
+    let expected = json!({
+        "alert_policy": {
+            "rules": {"slow": {"metric": "disk_latency_ms", "seconds": 900}},
+            "silences": [{"spec": {"rule": "slow", "reason": "maintenance"}}],
+            "thresholds": {"pool_nearly_full": {"warning": 70, "critical": 85}},
+        },
+        "backups": {"schedules": [
+            {"spec": {"name": "nightly"}},
+            {"spec": {"name": "aged"}},
+            {"spec": {"name": "projects"}, "scope": {"all": false}},
+        ]},
+        "imports": {"plans": [{
+            "spec": {"mode": "warm", "new_identity": true},
+            "entries": [{"phase": "copying", "passes": {"is_ready": true}}],
+        }]},
+        "sites": {"plans": [{"test": {"report": {"vms": [{"name": "shop", "phase": "up"}]}}}]},
+        "ups": {"devices": [{"name": "rack"}], "policy": {"runtime_seconds": 900}},
+    });
+    for name in ["raft-log", "raft-snapshot"] {
+        let state = last_state(&fixture.path(name)).unwrap();
+        let legacy = json!(state.vms().find(|it| it.name.as_str() == "legacy"));
+        assert_eq!(
+            legacy["tools"]["guestinfo"],
+            json!({"metadata": "recorded"})
+        );
+        let state = json!(state);
+        assert_contains(&state, &expected, name, &[]);
+        let schedules = state["schedules"].as_object().unwrap().values();
+        let actions = Vec::from_iter(schedules.map(|it| &it["spec"]["action"]));
+        assert_eq!(actions, ["snapshot", "stop", "start"], "{name}");
     }
 }
 
@@ -218,7 +257,7 @@ fn pending_changes_from_a_snapshot_or_log_are_applied_at_the_released_and_the_cu
 
 #[test]
 fn a_stored_cluster_key_and_label_decrypt_a_volume() {
-    for fixture in ["28494fb5", "e9225f4b"].map(Fixture::unpack) {
+    for fixture in ["28494fb5", "e9225f4b", "b61f664f"].map(Fixture::unpack) {
         assert_decrypts(&fixture);
     }
 }
@@ -438,7 +477,7 @@ async fn an_interrupted_copy_fetches_exactly_the_blocks_that_its_presence_map_la
 
 #[test]
 fn a_seed_with_every_released_key_is_accepted() {
-    for release in RELEASES.into_iter().chain([BASELINE]) {
+    for release in RELEASES {
         let text = fs::read_to_string(recorded(release, "seed.toml")).unwrap();
         let parsed = Seed::parse(&text, "fixture").unwrap();
         let kernel = json!(parsed.kernel);
