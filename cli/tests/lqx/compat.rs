@@ -15,7 +15,7 @@ use crate::lab::{Lab, repository};
 
 /// The release whose interfaces are kept.
 const BASELINE: &str = "b61f664f";
-const RELEASES: [&str; 4] = ["584e83a", "ea1d05a9", "28494fb5", "e9225f4b"];
+const RELEASES: [&str; 5] = ["584e83a", "ea1d05a9", "28494fb5", "e9225f4b", "b61f664f"];
 const PASSPHRASE: &str = "compatibility fixture";
 const MIB: usize = 1 << 20;
 /// The words that mark a command of the script as safe to repeat.
@@ -204,6 +204,10 @@ fn restore_backups(release: &str) {
     }
     lab.prints(0, "vm cloud-init show shop", "10.77.0.6/24");
     lab.ok("vm start shop");
+    if release == "b61f664f" {
+        crate::compat_level_7::assert_settings(&lab, "shop");
+        assert_eq!(restored["guestinfo_keys"], json!(["metadata"]));
+    }
     if release != "584e83a" {
         for field in "/machine /rtc_offset_seconds /disks/0/bus /nics/0/model".split(' ') {
             let released = expected["shop"].pointer(field);

@@ -20,9 +20,9 @@ fn boot_cluster() -> Lab {
 }
 
 /// A new cluster that can reach the recorded NFS pool and backup target.
-fn new_cluster() -> Lab {
+pub fn new_cluster(release: &str) -> Lab {
     let lab = Lab::start(1);
-    unpack(RELEASE, ARCHIVE, &lab.file("old"));
+    unpack(release, ARCHIVE, &lab.file("old"));
     fs::create_dir_all(lab.file("cluster/exports")).unwrap();
     for export in fs::read_dir(lab.file("old/cluster/exports")).unwrap() {
         let export = export.unwrap();
@@ -32,14 +32,14 @@ fn new_cluster() -> Lab {
     lab
 }
 
-fn file_named(directory: &Path, name: &str) -> PathBuf {
+pub fn file_named(directory: &Path, name: &str) -> PathBuf {
     let mut files = files_below(directory).into_iter();
     files.find(|it| it.ends_with(name)).expect(name)
 }
 
 /// Compares the values at the JSON pointers that are the keys of `expected`.
 #[track_caller]
-fn assert_shows(lab: &Lab, line: &str, expected: &Value) {
+pub fn assert_shows(lab: &Lab, line: &str, expected: &Value) {
     let shown = lab.json(line);
     for (pointer, value) in expected.as_object().unwrap() {
         let found = shown.pointer(pointer).unwrap_or(&Value::Null);
@@ -49,7 +49,7 @@ fn assert_shows(lab: &Lab, line: &str, expected: &Value) {
 
 /// Checks the hardware and the data of the VM `ledger`, and of each of its snapshots.
 #[track_caller]
-fn assert_ledger_reverts(lab: &Lab) {
+pub fn assert_ledger_reverts(lab: &Lab) {
     let later = json!({
         "/memory": 128, "/vcpus": 2, "/disks/0/bus": "nvme", "/nics/1/mac": "02:00:00:00:01:06",
     });
@@ -180,7 +180,7 @@ fn a_released_cluster_keeps_its_snapshot_hardware_template_and_backup() {
 
 #[test]
 fn a_new_cluster_registers_the_vms_of_a_released_pool() {
-    let lab = new_cluster();
+    let lab = new_cluster(RELEASE);
     let marker = file_named(&lab.file("cluster/exports"), "limiquantix-pool");
     let released = fs::read_to_string(&marker).unwrap();
     let (pool, encrypted) = released.trim_end().split_once('\n').unwrap();
@@ -213,7 +213,7 @@ fn a_new_cluster_registers_the_vms_of_a_released_pool() {
 
 #[test]
 fn a_new_host_fetches_a_released_scheduled_configuration_backup() {
-    let lab = new_cluster();
+    let lab = new_cluster(RELEASE);
     let root = lab.file("cluster");
     let starting = DevHost::start(&root, "new", None);
     let host = lab.runtime.block_on(starting).unwrap();

@@ -11,7 +11,7 @@ use serde_json::from_value;
 
 use crate::lab::{Lab, eventually, repository};
 
-const RELEASES: [&str; 2] = ["28494fb5", "e9225f4b"];
+const RELEASES: [&str; 3] = ["28494fb5", "e9225f4b", "b61f664f"];
 const MIB: usize = 1 << 20;
 
 pub fn unpack(release: &str, name: &str, to: &Path) {

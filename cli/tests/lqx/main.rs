@@ -11,6 +11,7 @@ mod cluster_restore;
 mod compat;
 mod compat_cluster;
 mod compat_data;
+mod compat_level_7;
 mod contention;
 mod edits;
 mod encryption;
