@@ -124,7 +124,7 @@ def test_terraform_keeps_its_schema_and_applies_a_released_configuration(start_c
     assert surface.broken((BASELINE / "terraform-schema.txt").read_text(), schema) == []
 
 
-@pytest.mark.parametrize("name", ["ea1d05a9", "28494fb5"])
+@pytest.mark.parametrize("name", ["ea1d05a9", "28494fb5", "b61f664f"])
 def test_terraform_plans_no_change_for_a_released_state(name, start_cluster):
     recorded = REPOSITORY / "compat" / name
     cluster = start_cluster(hosts=1)
