@@ -207,6 +207,7 @@ fn the_decisions_of_released_levels_are_frozen() {
         include_str!("../levels/4.tsv"),
         include_str!("../levels/5.tsv"),
         include_str!("../levels/6.tsv"),
+        include_str!("../levels/7.tsv"),
     ];
     let frozen = [
         "80bf726d0cc26d21f6041f203a7257151e243554130e480a8f288525ba86ea9f",
@@ -214,6 +215,7 @@ fn the_decisions_of_released_levels_are_frozen() {
         "86b8edaa1294f56a786d5dfc3d8b6286c74f487b0d824d78c5d6435ab1115be8",
         "011e1aa14037ee608730fc535b8a80760a218bb2f8567616bca348738cdb1d18",
         "0af99fe1b7ea5648be15d10c87571f5022a50904b3161de9ce6f277fdba2bc7f",
+        "3be4f2dbe778cb9b0631730c7f1dae050fd0fa1c562ccb6b3e5047a847e145e1",
     ];
     assert_eq!(recordings.map(digest_of), frozen);
 }
