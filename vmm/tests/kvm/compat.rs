@@ -27,6 +27,8 @@ use crate::guest::rfb::Viewer;
 use crate::guest::swtpm::swtpm;
 use crate::guest::tap::tap;
 use crate::guest::{Guest, PATIENCE, Spec, file, kvm, opened};
+use crate::lsi;
+use crate::vmware_tools::{add_tools, has_backdoor};
 
 const STREAMS: usize = 3;
 /// Marks a frame that the destination sent.
@@ -162,6 +164,29 @@ fn ejecting_machine(virtio_disks: [&str; 2]) -> Option<Spec> {
     Some(spec)
 }
 
+/// The machine of b61f664f: that of c59b34e as `q35-lqx-4`, with a TPM, VMware Tools and every
+/// other disk bus and NIC model, so that its process has all counters.
+fn lsi_machine([sas, parallel]: &[File; 2], tpm_state: &Path) -> Option<(Spec, Child)> {
+    let mut spec = machine()?;
+    (spec.machine, spec.usb_tablet) = (MachineType::Q35Lqx4, true);
+    let blank = || file(&[0; 65536]);
+    spec.disks.extend([
+        lsi::disk("lsi-sas", (DiskBus::LsiSas, 0, 3), sas),
+        lsi::disk("lsi", (DiskBus::Lsi, 1, 9), parallel),
+        lsi::disk("pvscsi", (DiskBus::Pvscsi, 2, 0), &blank()),
+        DiskConfig {
+            bus: DiskBus::Sata,
+            ..DiskConfig::raw("sata", blank().into_raw_fd())
+        },
+    ]);
+    spec.nics.push(nic("vmxnet3", 3, NicModel::Vmxnet3)?);
+    spec.nics.push(nic("e1000", 4, NicModel::E1000)?);
+    add_tools(&mut spec, "set by the host", None);
+    let (process, tpm) = swtpm(tpm_state)?;
+    spec.tpm = Some(tpm);
+    Some((spec, process))
+}
+
 fn tsc_khz() -> u32 {
     HostCpu::probe_with_tsc(kvm().unwrap()).unwrap().1
 }
@@ -220,16 +245,15 @@ fn assert_busy_guest_continues(mut guest: Guest, disk: &File, mut tpm: Child) {
     let mut written = [0; 512];
     disk.read_exact_at(&mut written, 1024).unwrap();
     assert_eq!(written, [0xa2; 512]);
-    assert_metrics(&mut guest, "584e83a");
     stop(guest);
     assert!(tpm.wait().unwrap().success());
 }
 
-fn assert_metrics(guest: &mut Guest, release: &str) {
+fn assert_metrics(guest: &mut Guest) {
     let Answer::Metrics { counters } = guest.ask(Operation::Metrics).unwrap() else {
         panic!("no metrics");
     };
-    let released = fs::read_to_string(recorded(release, "vmm-metrics.txt")).unwrap();
+    let released = fs::read_to_string(recorded("b61f664f", "vmm-metrics.txt")).unwrap();
     let missing: Vec<_> = released
         .lines()
         .filter(|name| !counters.contains_key(*name))
@@ -290,7 +314,6 @@ fn assert_vmware_guest_continues(release: &str, key: Option<&Key>) {
         disk.read_exact_at(&mut written, 1024).unwrap();
         assert_eq!(written, [byte; 512]);
     }
-    assert_metrics(&mut guest, release);
     stop(guest);
 }
 
@@ -318,10 +341,34 @@ fn a_saved_vm_keeps_its_eject_requests_and_ejects_another_disk() {
     let mut guest = Guest::start(kvm().unwrap(), spec);
     guest.type_in("x");
     guest.wait_output("waiting\n");
-    assert_metrics(&mut guest, "e9225f4b");
     remove_disk(&mut guest, "kept", false);
     assert_report(&mut guest, "e9225f4b");
     stop(guest);
+}
+
+/// The guest was saved with an unread reply of each LSI controller, and in the middle of reading the
+/// E1000's EEPROM and a reply of VMware Tools.
+#[test]
+fn a_saved_vm_keeps_its_lsi_controllers_e1000_and_vmware_tools() {
+    let Some(dir) = unpack("b61f664f").filter(|_| has_backdoor()) else {
+        return;
+    };
+    let disks = ["lsi-sas", "lsi"].map(|id| file(&fs::read(dir.path().join(id)).unwrap()));
+    let Some((mut spec, mut tpm)) = lsi_machine(&disks, &dir.path().join("tpm")) else {
+        return;
+    };
+    spec.saved = Some(open_saved(&dir, None));
+    let mut guest = Guest::start(kvm().unwrap(), spec);
+    guest.type_in("x");
+    assert_report(&mut guest, "b61f664f");
+    for (disk, byte) in disks.iter().zip([0xa1, 0xa2]) {
+        let mut written = [0; 512];
+        disk.read_exact_at(&mut written, 1024).unwrap();
+        assert_eq!(written, [byte; 512]);
+    }
+    assert_metrics(&mut guest);
+    stop(guest);
+    assert!(tpm.wait().unwrap().success());
 }
 
 /// Resumes a VM that ea1d05a9 saved on an Intel CPU, with a live upgrade before the guest reports.

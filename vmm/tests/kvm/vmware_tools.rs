@@ -31,7 +31,7 @@ unsafe extern "C" {
     safe static LQX_BACKDOOR: [u8; BYTES];
 }
 
-fn has_backdoor() -> bool {
+pub(crate) fn has_backdoor() -> bool {
     let path = "/sys/module/kvm/parameters/enable_vmware_backdoor";
     let is_on = ready() && fs::read_to_string(path).is_ok_and(|it| it.trim() == "Y");
     if !is_on {
@@ -47,7 +47,7 @@ fn guestinfo(value: &str) -> File {
 }
 
 /// Enables Tools with this value of `guestinfo.k`, and returns the address of the agent socket.
-fn add_tools(spec: &mut Spec, value: &str, writes: Option<&File>) -> SocketAddr {
+pub(crate) fn add_tools(spec: &mut Spec, value: &str, writes: Option<&File>) -> SocketAddr {
     let (address, listener) = listen("tools");
     let mut tools = ToolsConfig::new(listener.into_raw_fd());
     tools.guestinfo_fd = Some(guestinfo(value).into_raw_fd());
