@@ -205,7 +205,7 @@ endif
 run: packages images ## Install the ISO in QEMU and start a guest (HOSTS=3: cluster and live migration; with STORAGE=replicated: failover; HEADLESS=1: exit when done)
 	$(TESTBED) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(STORAGE),--storage $(STORAGE))
 
-LAST_RELEASE := e9225f4b
+LAST_RELEASE := b61f664f
 LAST_RELEASE_DIRECTORY := $(LQX_USER_CACHE)/releases/$(LAST_RELEASE)
 include testbed/needs.mk
 # With this variable, the runner provides what the selected tests need.
