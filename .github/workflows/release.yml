@@ -1,4 +1,4 @@
-# Builds a tagged release on Buildroot, boots it and publishes it. See docs/publishing.md.
+# Builds a tagged release on Buildroot, boots it and publishes it. See docs/releases.md.
 name: Release
 
 on:
@@ -81,11 +81,11 @@ jobs:
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
-          DOCS: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs
+          TREE: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}
         run: >-
           gh release create "$GITHUB_REF_NAME" ./* --verify-tag --title "limiquantix ${GITHUB_REF_NAME#v}"
-          --notes "See [what is new]($DOCS/releases.md), [how to install]($DOCS/install.md),
-          [how to update]($DOCS/compatibility.md) and [the limits]($DOCS/limits.md)."
+          --notes "See [what is new]($TREE/CHANGELOG.md), [how to install]($TREE/docs/install.md),
+          [how to update]($TREE/docs/operating/updates.md) and [the limits]($TREE/docs/limits.md)."
 
   manual:
     needs: [build, files]

@@ -1,8 +1,12 @@
 // Maps the repository's files to their addresses in the site.
 import { posix } from "node:path";
 
-/** The files outside docs/ that the site includes, because the manual sends its readers there. */
+/**
+ * The files outside docs/ that the site includes, because the manual sends its readers there.
+ * The Makefile takes the entries that contain a slash as the manual's sources.
+ */
 export const SOURCE_FILES = [
+  "./CHANGELOG.md",
   "buildroot-external/README.md",
   "compat/README.md",
   "dashboard/README.md",
@@ -12,7 +16,7 @@ export const SOURCE_FILES = [
   "iso/README.md",
   "iso/seed.example.toml",
   "pxe/README.md",
-];
+].map((file) => posix.normalize(file));
 
 /** The name under which Eleventy knows one of `SOURCE_FILES`. */
 export const templateOf = (file) => `source/${file.replace(/(\.md)?$/, ".md")}`;
