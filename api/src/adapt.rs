@@ -1,7 +1,6 @@
 //! Rewrites a JSON reply so that a reader with an older schema can parse it.
 //!
-//! Hosts apply this to replies for released clients, which reject a whole reply that has one
-//! unknown value. The client applies it to a reply from a newer host. In both cases:
+//! The client applies this to a reply from a newer host:
 //!
 //! - An unknown field is removed if the reader's type rejects unknown fields.
 //! - An unknown enum value is replaced by its type's stand-in (`stand_ins`).
@@ -15,14 +14,11 @@ use std::fmt;
 use serde_json::{Map, Value};
 
 use crate::endpoints::Schemas;
-use crate::names::is_tag_only;
 
 /// The component schemas that a reader knows.
 #[derive(Debug)]
-pub struct Adapter {
+pub(crate) struct Adapter {
     schemas: Value,
-    /// Whether the reader parses tags that are not valid names.
-    knows_tags: bool,
 }
 
 /// A part of a reply that the reader does not know.
@@ -32,8 +28,6 @@ pub struct Unknown {
     pub schema: String,
     /// The enum value, variant name or field name. Never the content of a variant or field.
     pub name: String,
-    /// The value that the reader gets instead. `None` if the part was removed.
-    pub stand_in: Option<Value>,
 }
 
 impl fmt::Display for Unknown {
@@ -43,68 +37,29 @@ impl fmt::Display for Unknown {
 }
 
 impl Adapter {
-    /// Takes the `components.schemas` object of an OpenAPI document.
-    pub fn new(schemas: Value) -> Self {
-        Self {
-            schemas,
-            knows_tags: false,
-        }
-    }
-
-    /// The same adapter for a reader that accepts every name and tag.
-    #[must_use]
-    pub fn with_all_names(self) -> Self {
-        Self {
-            knows_tags: true,
-            ..self
-        }
-    }
-
     /// An adapter for this version's own types.
     pub(crate) fn from_schemas(schemas: &Schemas) -> Self {
         Self {
             schemas: serde_json::to_value(schemas).expect("schemas are plain JSON"),
-            knows_tags: true,
         }
     }
 
     /// The name of the schema that `node` refers to, if `node` is a reference.
-    pub fn referenced(node: &Value) -> Option<&str> {
+    pub(crate) fn referenced(node: &Value) -> Option<&str> {
         node["$ref"].as_str()?.strip_prefix("#/components/schemas/")
-    }
-
-    /// The name of the item schema of the list schema `list`.
-    pub fn item_of(&self, list: &str) -> Option<&str> {
-        Self::referenced(&self.schemas[list]["properties"]["items"]["items"])
     }
 
     /// Rewrites `value` to match the named schema, and returns what was replaced or removed.
     ///
     /// # Errors
     /// `value` itself depends on something unknown that has no stand-in.
-    pub fn adapt(&self, schema: &str, value: &mut Value) -> Result<Vec<Unknown>, Unknown> {
-        let mut walk = Walk::new(self, None);
+    pub(crate) fn adapt(&self, schema: &str, value: &mut Value) -> Result<Vec<Unknown>, Unknown> {
+        let mut walk = Walk {
+            schemas: &self.schemas,
+            changes: Vec::new(),
+        };
         walk.named(schema, value)?;
         Ok(walk.changes)
-    }
-
-    /// The first of `hidden` that `request` would overwrite: the request has a stand-in, or a value
-    /// of a type from which something was removed. `hidden` comes from adapting the same object.
-    pub fn overwritten<'a>(
-        &self,
-        schema: &str,
-        request: &Value,
-        hidden: &'a [Unknown],
-    ) -> Option<&'a Unknown> {
-        let mut walk = Walk::new(self, Some(Vec::new()));
-        // The host itself rejects a request that does not match its schema.
-        walk.named(schema, &mut request.clone()).ok()?;
-        let sent = walk.visited.unwrap_or_default();
-        hidden.iter().find(|unknown| {
-            sent.iter().any(|(schema, value)| {
-                *schema == unknown.schema && unknown.stand_in.as_ref().is_none_or(|it| it == value)
-            })
-        })
     }
 }
 
@@ -112,46 +67,21 @@ impl Adapter {
 /// which the JSON parser's own limit bounds.
 struct Walk<'a> {
     schemas: &'a Value,
-    knows_tags: bool,
     changes: Vec<Unknown>,
-    /// Each value of a named schema, if the caller wants them.
-    visited: Option<Vec<(String, Value)>>,
 }
 
 impl<'a> Walk<'a> {
-    fn new(adapter: &'a Adapter, visited: Option<Vec<(String, Value)>>) -> Self {
-        Self {
-            schemas: &adapter.schemas,
-            knows_tags: adapter.knows_tags,
-            changes: Vec::new(),
-            visited,
-        }
-    }
-
     fn named(&mut self, name: &str, value: &mut Value) -> Result<(), Unknown> {
         let schema = &self.schemas[name];
-        if let Some(visited) = &mut self.visited {
-            visited.push((name.to_owned(), value.clone()));
+        if is_enum(schema)
+            && !self.accepts(schema, value)
+            && let Some(stand_in) = stand_ins::of(name, variant(value))
+        {
+            self.changes.push(unknown(name, variant(value)));
+            *value = stand_in;
+            return Ok(());
         }
-        let is_unknown_tag = || !self.knows_tags && value.as_str().is_some_and(is_tag_only);
-        let stand_in = if name == "Name" && (schema["pattern"].is_string() || is_unknown_tag()) {
-            stand_ins::basic_name(value)
-        } else if self.accepts(schema, value) || !is_enum(schema) {
-            None
-        } else {
-            stand_ins::candidates(name, variant(value)).find(|it| self.accepts(schema, it))
-        };
-        match stand_in {
-            Some(stand_in) => {
-                self.changes.push(Unknown {
-                    stand_in: Some(stand_in.clone()),
-                    ..unknown(name, variant(value))
-                });
-                *value = stand_in;
-                Ok(())
-            }
-            None => self.node(name, schema, value),
-        }
+        self.node(name, schema, value)
     }
 
     /// `owner` is the named schema that `schema` is part of.
@@ -270,7 +200,6 @@ fn unknown(schema: &str, name: &str) -> Unknown {
     Unknown {
         schema: schema.to_owned(),
         name: name.to_owned(),
-        stand_in: None,
     }
 }
 

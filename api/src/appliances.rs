@@ -17,7 +17,6 @@ pub use self::details::{LsiModel, PortGroupPolicy, SourceDetails, SourceDiskDeta
 pub use self::properties::ApplianceProperty;
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::Mib;
 use crate::users::Secret;
 use crate::vms::{
@@ -271,16 +270,8 @@ impl Appliance {
     /// The VM and configuration that a request selects.
     ///
     /// # Errors
-    /// The request names neither of them correctly.
-    pub fn select(&self, request: &VmImport) -> Result<Self, SelectError> {
-        self.select_with(&request.clone().into())
-    }
-
-    /// Like [`Self::select`], for the extensible form of the request.
-    ///
-    /// # Errors
     /// The request names neither the VM nor the configuration correctly.
-    pub fn select_with(&self, request: &VmImportRequest) -> Result<Self, SelectError> {
+    pub fn select(&self, request: &VmImport) -> Result<Self, SelectError> {
         let vm = match &request.source_vm {
             Some(name) => self.vms().find(|vm| vm.name == *name),
             None => self.other_vms.is_empty().then_some(self),
@@ -314,30 +305,6 @@ impl Appliance {
         }
     }
 
-    /// This appliance as version 0.2.0 describes it, for a cluster that has hosts of that version.
-    #[must_use]
-    pub fn for_older_hosts(mut self) -> Self {
-        let others = self.configurations.iter_mut();
-        let others = others.map(|it| (&mut it.disks, &mut it.nics));
-        for (disks, nics) in others.chain([(&mut self.disks, &mut self.nics)]) {
-            for disk in disks {
-                (disk.pvscsi, disk.controller_slot_number) = (None, None);
-            }
-            for nic in nics {
-                nic.slot_number = None;
-            }
-        }
-        self.has_sata_controller = false;
-        self.os = match self.os {
-            Os::LinuxLegacy => Os::Linux,
-            Os::BsdLegacy => Os::Bsd,
-            os => os,
-        };
-        let others = self.other_vms.into_iter();
-        self.other_vms = others.map(Self::for_older_hosts).collect();
-        self
-    }
-
     /// This appliance without the defaults of password properties and the values of guestinfo.
     #[must_use]
     pub fn redacted(mut self) -> Self {
@@ -353,11 +320,10 @@ impl Appliance {
     }
 }
 
-twins! {
 /// Request to import a VM from an OVA.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmImportRequest {
+pub struct VmImport {
     /// Name of the new VM. Volumes are named `NAME-disk0`, `NAME-disk1` and so on.
     pub name: Name,
     /// Mapping from network names in the OVA to cluster networks.
@@ -416,8 +382,6 @@ pub struct VmImportRequest {
     /// Offset of the real-time clock from UTC, in seconds. Default: 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtc_offset_seconds: Option<i64>,
-}
-added [
     /// Whether the NICs get anti-spoofing. It stops DHCP servers, router advertisements and other
     /// source MAC addresses, which VRRP, CARP and bonds use. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -426,8 +390,6 @@ added [
     /// the source has VMware Tools or guestinfo, and all hosts support it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_vmware_tools: bool,
-]
-released VmImport in import;
 }
 
 /// The result that an import would have.
@@ -464,16 +426,11 @@ impl VmImport {
             usb_tablet: None,
             time_zone: None,
             rtc_offset_seconds: None,
+            anti_spoofing: None,
+            no_vmware_tools: false,
         }
     }
 
-    /// Which network a NIC gets.
-    pub fn network_of(&self, nic: &ApplianceNic) -> Option<&Ref> {
-        self.networks.get(&nic.network).or(self.network.as_ref())
-    }
-}
-
-impl VmImportRequest {
     /// The network that a NIC gets. Without one, the NIC is dropped.
     pub fn network_of(&self, nic: &ApplianceNic) -> Option<&Ref> {
         self.networks.get(&nic.network).or(self.network.as_ref())

@@ -7,7 +7,6 @@ use crate::condition::Condition;
 use crate::ids::{BackupScheduleId, VmId};
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::Millis;
 use crate::vms::is_default;
 
@@ -85,11 +84,10 @@ pub struct BackupScope {
     pub all: bool,
 }
 
-twins! {
 /// Settings of a backup schedule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct BackupScheduleRequest {
+pub struct BackupScheduleSpec {
     /// Name, unique among backup schedules.
     pub name: Name,
     /// The backup target. Responses contain its ID.
@@ -133,37 +131,10 @@ pub struct BackupScheduleRequest {
     /// Expected revision. An update fails with `revision_conflict` if the schedule has changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-}
-added [
     /// Also back up whole projects or all VMs. An update that omits it keeps the scope. Responses
     /// have it beside `spec`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<BackupScope>,
-]
-released BackupScheduleSpec in spec;
-}
-
-impl BackupScheduleRequest {
-    /// Separates the scope from the other settings.
-    pub fn split(self) -> (BackupScheduleSpec, Option<BackupScope>) {
-        let spec = BackupScheduleSpec {
-            name: self.name,
-            target: self.target,
-            vms: self.vms,
-            tags: self.tags,
-            timing: self.timing,
-            utc_offset_minutes: self.utc_offset_minutes,
-            time_zone: self.time_zone,
-            retention: self.retention,
-            verify: self.verify,
-            boot_test: self.boot_test,
-            boot_test_seconds: self.boot_test_seconds,
-            quiesce: self.quiesce,
-            paused: self.paused,
-            revision: self.revision,
-        };
-        (spec, self.scope)
-    }
 }
 
 /// The age at which a schedule's backups are deleted, whatever its retention rules select. A VM

@@ -8,9 +8,8 @@ use crate::condition::Condition;
 use crate::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::{Mib, Millis};
-use crate::vms::{DiskBus, Vm, VmPatch, VmUpdate, is_default};
+use crate::vms::{DiskBus, Vm, VmUpdate, is_default};
 
 /// Maximum number of backups in a cluster's catalog.
 pub const BACKUPS_MAX: usize = 20_000;
@@ -51,11 +50,10 @@ pub struct VmBackupUpdate {
     pub revision: Option<u64>,
 }
 
-twins! {
 /// Request to restore a backup. Specify either `name` or `in_place`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmRestoreRequest {
+pub struct VmRestore {
     /// Restore as a new VM with this name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
@@ -89,25 +87,19 @@ pub struct VmRestoreRequest {
     pub instant: bool,
     /// Settings that replace those in the backup, except `name`, `disks` and `revision`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
-}
-released VmRestore in restore where VmUpdate for VmPatch;
+    pub settings: VmUpdate,
 }
 
-twins! {
 /// Request to restore a backup with further mappings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmRestoreMappedRequest {
+pub struct VmRestoreMapped {
     /// The restore.
-    pub restore: VmRestoreRequest,
+    pub restore: VmRestore,
     /// Maps the backup's `security_groups` to groups of the VM's project. Default: the original
     /// groups, or else those with the same names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub security_groups: BTreeMap<String, Ref>,
-}
-#[non_exhaustive]
-released VmRestoreMapped in restore_mapped where VmRestore for VmRestoreRequest;
 }
 
 impl From<VmRestore> for VmRestoreMapped {

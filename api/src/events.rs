@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::schema::ToSchema;
 
-/// Type of the object that changed.
+/// Type of the object that an event or an alert is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Noun {
@@ -34,6 +34,20 @@ pub enum Noun {
     JoinToken,
     /// A shared pool.
     Pool,
+    /// A backup. This type and the following ones occur only in alerts.
+    Backup,
+    /// A backup schedule.
+    BackupSchedule,
+    /// A backup target.
+    BackupTarget,
+    /// A snapshot or power schedule.
+    Schedule,
+    /// A paired site.
+    Site,
+    /// A replica that has no VM in this cluster.
+    Replica,
+    /// A recovery plan.
+    RecoveryPlan,
 }
 
 /// Type of change.

@@ -109,7 +109,7 @@ pub struct TestGuest {
     pub kernel: Image,
     /// An initramfs that serves test requests on the serial console.
     pub initrd: Image,
-    /// A disk from which UEFI boots that kernel and initramfs. Absent before version 0.6.0.
+    /// A disk from which UEFI boots that kernel and initramfs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uefi_disk: Option<Image>,
 }

@@ -10,7 +10,6 @@ use crate::ids::{HostId, ImportPlanId, ImportSourceId, ProjectId, VmId};
 use crate::import_sources::ImportSourcePower;
 use crate::names::{Name, Ref};
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::{Mib, Millis};
 use crate::vms::is_default;
 
@@ -119,11 +118,10 @@ pub enum ImportMethod {
     Export,
 }
 
-twins! {
 /// Request to create an import plan, or to preview one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct ImportPlanRequest {
+pub struct ImportPlanCreate {
     /// Name, unique among import plans.
     pub name: Name,
     /// The import source.
@@ -165,8 +163,6 @@ pub struct ImportPlanRequest {
     /// VM starts with a warning and an alert.
     #[serde(default, skip_serializing_if = "is_default")]
     pub require_snapshot: bool,
-}
-added [
     /// Whether the NICs get anti-spoofing. It stops DHCP servers, router advertisements and other
     /// source MAC addresses, which VRRP, CARP and bonds use. Default: true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -179,8 +175,6 @@ added [
     /// the source has VMware Tools or guestinfo, and all hosts support it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_vmware_tools: bool,
-]
-released ImportPlanCreate in create;
 }
 
 impl ImportPlanCreate {
@@ -201,6 +195,9 @@ impl ImportPlanCreate {
             skip_blocked: false,
             sync_interval_seconds: None,
             require_snapshot: false,
+            anti_spoofing: None,
+            new_identity: false,
+            no_vmware_tools: false,
         }
     }
 }
@@ -459,7 +456,7 @@ pub struct ImportPlan {
     pub selection: ImportSelection,
     /// Where the VMs go.
     pub mappings: ImportMappings,
-    /// When the VMs start. For compatibility, a warm plan shows `copy` here and sets `warm`.
+    /// When the VMs start. Hosts of 0.6.0 report a warm plan as `copy`, and set `warm`.
     pub mode: ImportMode,
     /// Whether the plan was created with the mode `warm`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -500,7 +497,7 @@ pub struct ImportPlan {
 }
 
 impl ImportPlan {
-    /// The mode that the plan was created with.
+    /// The mode that the plan was created with, even if a host of 0.6.0 has described it.
     pub fn requested_mode(&self) -> ImportMode {
         match self.warm {
             true => ImportMode::Warm,

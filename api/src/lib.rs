@@ -99,7 +99,6 @@ pub mod windows;
 pub mod endpoints;
 pub mod openapi;
 mod schema;
-mod twins;
 
 pub mod adapt;
 #[doc(hidden)]

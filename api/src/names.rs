@@ -56,7 +56,7 @@ pub fn is_basic(text: &str) -> bool {
 }
 
 /// Whether the text is a valid [tag](Name::tag) but not a valid name. Clusters below feature level 4
-/// and the clients of 0.1.0 and 0.2.0 cannot parse it.
+/// cannot parse it.
 pub fn is_tag_only(text: &str) -> bool {
     text.contains([':', '=', '/']) && Name::tag(text).is_ok()
 }

@@ -89,39 +89,5 @@ macro_rules! stored {
 #[cfg(not(test))]
 pub(crate) use stored;
 
-/// Gives a released request and its extensible form one schema, which the latter derives.
-macro_rules! shared {
-    ($old:ident, $new:ident) => {
-        #[cfg(not(test))]
-        $crate::schema::stored!($old);
-        #[cfg(not(test))]
-        $crate::schema::shared!(@ $new = $old);
-        #[cfg(test)]
-        $crate::schema::shared!(@ $old = $new);
-    };
-    (@ $type:ident = $other:ident) => {
-        const _: () = {
-            use utoipa::openapi::{RefOr, Schema};
-
-            impl utoipa::__dev::ComposeSchema for $type {
-                fn compose(generics: Vec<RefOr<Schema>>) -> RefOr<Schema> {
-                    $other::compose(generics)
-                }
-            }
-
-            impl utoipa::ToSchema for $type {
-                fn name() -> std::borrow::Cow<'static, str> {
-                    $other::name()
-                }
-
-                fn schemas(all: &mut Vec<(String, RefOr<Schema>)>) {
-                    $other::schemas(all);
-                }
-            }
-        };
-    };
-}
-pub(crate) use shared;
-
 #[cfg(test)]
 mod tests;

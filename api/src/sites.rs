@@ -22,7 +22,7 @@ pub const SITE_ADDRESSES_MAX: usize = 16;
 pub const RULES_MAX: usize = 64;
 /// The shortest recovery point objective in minutes.
 pub const RPO_MINUTES_MIN: u32 = 5;
-/// The default recovery point objective in minutes, and the shortest that 0.4.0 accepts.
+/// The default recovery point objective in minutes.
 pub const RPO_MINUTES_DEFAULT: u32 = 15;
 /// The longest recovery point objective in minutes.
 pub const RPO_MINUTES_MAX: u32 = 7 * 24 * 60;

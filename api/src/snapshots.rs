@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::ids::ScheduleId;
 use crate::names::Name;
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::Millis;
 
 /// Most snapshots of a VM.
@@ -15,11 +14,10 @@ pub const DESCRIPTION_LEN_MAX: usize = 1024;
 /// The longest lifetime of a snapshot that expires: 3650 days.
 pub const EXPIRY_SECONDS_MAX: u32 = 3650 * 86_400;
 
-twins! {
 /// Request to create a VM snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SnapshotRequest {
+pub struct SnapshotCreate {
     /// Name, unique among the VM's snapshots.
     pub name: Name,
     /// Include the memory of a running VM, which is paused until the memory is saved. Snapshots of
@@ -32,23 +30,20 @@ pub struct SnapshotRequest {
     /// Free-form plain text, at most 1024 bytes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub description: String,
-}
-added [
     /// Delete the snapshot after this time, counted while the cluster runs. Default: 0, never.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub expire_seconds: u32,
-]
-released SnapshotCreate in create;
 }
 
-impl SnapshotRequest {
-    /// The released form of the request.
-    pub fn without_expiry(&self) -> SnapshotCreate {
-        SnapshotCreate {
-            name: self.name.clone(),
-            memory: self.memory,
-            quiesce: self.quiesce,
-            description: self.description.clone(),
+impl SnapshotCreate {
+    /// A snapshot of the disks that never expires.
+    pub fn new(name: Name) -> Self {
+        Self {
+            name,
+            memory: false,
+            quiesce: None,
+            description: String::new(),
+            expire_seconds: 0,
         }
     }
 }

@@ -8,9 +8,8 @@ use crate::ids::{PoolId, VmId};
 use crate::names::{Name, Ref};
 use crate::pools::PoolCreate;
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::Mib;
-use crate::vms::{VmPatch, VmUpdate, is_default};
+use crate::vms::{VmUpdate, is_default};
 
 /// Request to use the NFS export or Ceph pool of a former cluster, with its contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -106,11 +105,10 @@ impl StoredVm {
     }
 }
 
-twins! {
 /// Request to register a VM.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmRegisterRequest {
+pub struct VmRegister {
     /// Another name for a VM that the cluster does not have.
     #[serde(default, skip_serializing_if = "is_default")]
     pub name: Option<Name>,
@@ -125,16 +123,13 @@ pub struct VmRegisterRequest {
     pub security_groups: BTreeMap<String, Ref>,
     /// Settings that replace the stored ones, except `name`, `disks` and `revision`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
+    pub settings: VmUpdate,
     /// Record the disks that are in no pool as lost, instead of refusing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub without_missing_disks: bool,
     /// Only check the request and return its warnings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
-}
-#[non_exhaustive]
-released VmRegister in register where VmUpdate for VmPatch;
 }
 
 /// The result of a registration.

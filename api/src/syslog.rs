@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::Name;
 use crate::schema::ToSchema;
-use crate::twins::twins;
 
 /// How messages travel to the syslog server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
@@ -44,11 +43,10 @@ pub enum SyslogFraming {
     LineFeed,
 }
 
-twins! {
 /// The syslog server of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SyslogRequest {
+pub struct SyslogSettings {
     /// DNS name or IP address.
     pub server: String,
     /// Port. Default: 6514 for `tls`, otherwise 514.
@@ -63,27 +61,10 @@ pub struct SyslogRequest {
     /// Which messages to forward. Default: `all`.
     #[serde(default)]
     pub content: SyslogContent,
-}
-added [
     /// For `tcp` and `tls`, in requests only. Default: the current framing if `server` is
     /// unchanged, otherwise `octet_counting`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub framing: Option<SyslogFraming>,
-]
-released SyslogSettings in released;
-}
-
-impl SyslogRequest {
-    /// The settings as replies show them, without the framing.
-    pub fn settings(&self) -> SyslogSettings {
-        SyslogSettings {
-            server: self.server.clone(),
-            port: self.port,
-            transport: self.transport,
-            ca_certificate: self.ca_certificate.clone(),
-            content: self.content,
-        }
-    }
 }
 
 impl SyslogSettings {

@@ -119,6 +119,8 @@ pub enum TaskKind {
     HostUpdate,
     /// Verifying the cluster.
     ClusterVerify,
+    /// Running a recovery plan: a test, a failover or a failback. The task's object is the plan.
+    RecoveryRun,
 }
 
 /// Task status.

@@ -8,20 +8,18 @@ use crate::ids::{ImageId, TemplateId};
 use crate::limits::RateLimits;
 use crate::names::{Name, NameError, Ref};
 use crate::schema::ToSchema;
-use crate::twins::twins;
 use crate::units::{Mib, Millis};
-use crate::vms::{DiskBus, OnDiskError, Os, ScsiAddress, VmMade, VmPatch, VmUpdate, is_default};
+use crate::vms::{DiskBus, OnDiskError, Os, ScsiAddress, VmMade, VmUpdate, is_default};
 use crate::volumes::Cloning;
 use crate::windows::WindowsCustomization;
 
 /// Maximum number of VMs that one request deploys.
 pub const DEPLOY_COUNT_MAX: u32 = 100;
 
-twins! {
 /// Request to create a template from either a VM or a disk image.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TemplateCreateRequest {
+pub struct TemplateCreate {
     /// Name, unique among templates.
     pub name: Name,
     /// VM whose settings, disks and UEFI variables are copied. The VM is not changed.
@@ -35,9 +33,7 @@ pub struct TemplateCreateRequest {
     pub disk_size: Option<Mib>,
     /// Settings that replace those of the source, except `name`, `disks` and `revision`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
-}
-released TemplateCreate in create where VmUpdate for VmPatch;
+    pub settings: VmUpdate,
 }
 
 /// Request to update a template. Omitted fields are unchanged.
@@ -52,11 +48,10 @@ pub struct TemplateUpdate {
     pub revision: Option<u64>,
 }
 
-twins! {
 /// Request to deploy VMs from a template. Either all VMs are created or none.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TemplateDeployRequest {
+pub struct TemplateDeploy {
     /// Name of the VM. Several VMs are named `NAME-1`, `NAME-2` and so on.
     pub name: Name,
     /// Number of VMs, 1 to 100. Default: 1.
@@ -87,9 +82,7 @@ pub struct TemplateDeployRequest {
     pub windows: Option<Box<WindowsCustomization>>,
     /// Settings that replace those of the template, except `name`, `disks` and `revision`.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
-}
-released TemplateDeploy in deploy where VmUpdate for VmPatch;
+    pub settings: VmUpdate,
 }
 
 impl TemplateDeploy {
@@ -109,18 +102,6 @@ impl TemplateDeploy {
         }
     }
 
-    /// The number in the name of the VM with this zero-based index, if the names are numbered.
-    pub fn number(&self, index: u32) -> Option<u64> {
-        TemplateDeployRequest::from(self.clone()).number(index)
-    }
-
-    /// The name of the VM with this zero-based index.
-    pub fn vm_name(&self, index: u32) -> Result<Name, NameError> {
-        TemplateDeployRequest::from(self.clone()).vm_name(index)
-    }
-}
-
-impl TemplateDeployRequest {
     /// The number in the name of the VM with this zero-based index, if the names are numbered.
     pub fn number(&self, index: u32) -> Option<u64> {
         let several = self.count.is_some_and(|count| count > 1);

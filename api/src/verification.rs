@@ -52,14 +52,13 @@ pub enum VerificationGroup {
     /// VLANs, MTUs and throughput between hosts.
     Networks,
     /// Migration, suspension and live upgrade of a busy guest with Windows' virtual hardware.
-    /// Naming this group requires 0.6.0 on all hosts.
     Hardware,
 }
 
 /// The cluster's running or last verification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VerificationStatus {
-    /// Whether the hosts can run a verification. False until all hosts are updated to 0.4.0.
+    /// Whether the hosts can run a verification. False while the cluster only replays an older state.
     pub available: bool,
     /// Absent before the first run.
     #[serde(default, skip_serializing_if = "Option::is_none")]

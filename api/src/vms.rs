@@ -16,16 +16,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use self::apply::{
-    DesiredDisk, DesiredNic, DiskPatch, NicPatch, VmApplied, VmApply, VmApplyRequest, VmDifference,
-    VmNextStart,
-};
+pub use self::apply::{DesiredDisk, DesiredNic, VmApplied, VmApply, VmDifference, VmNextStart};
 pub use self::definition::{
     DISK_SETTINGS, NIC_SETTINGS, Setting, SettingChange, SettingDescription, Transfer, VM_SETTINGS,
 };
 pub use self::devices::{
-    Cdrom, CdromSpec, Disk, DiskBus, DiskDefinition, DiskSpec, DiskUpdate, Nic, NicChange,
-    NicDefinition, NicModel, NicSpec, NicUpdate, OnDiskError, QUEUES_MAX, VmPciDevice,
+    Cdrom, CdromSpec, Disk, DiskBus, DiskSpec, DiskUpdate, Nic, NicModel, NicSpec, NicUpdate,
+    OnDiskError, QUEUES_MAX, VmPciDevice,
 };
 pub use self::firmware::Firmware;
 pub use self::hardware::{
@@ -38,7 +35,7 @@ pub use self::identity::{
 };
 pub use self::os::{Os, UnknownOs};
 pub use self::policies::{OnCrash, OnPanic, Watchdog};
-pub use self::requests::{VmCreate, VmDefinition, VmPatch, VmSetting, VmUpdate};
+pub use self::requests::{VmCreate, VmSetting, VmUpdate};
 pub use self::settings::{
     MIGRATION_DOWNTIME_MS_DEFAULT, MIGRATION_DOWNTIME_MS_MAX, NOTES_LEN_MAX, TAGS_MAX, is_default,
     is_same,
@@ -494,11 +491,10 @@ pub struct Vm {
 }
 }
 
-crate::twins::twins! {
 /// Request to clone a VM.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmCloneRequest {
+pub struct VmClone {
     /// Name of the new VM. Volumes are named `NAME-disk0`, `NAME-disk1` and so on.
     pub name: Name,
     /// Snapshot to clone. By default the current disks are cloned; those of a running VM through a
@@ -514,14 +510,10 @@ pub struct VmCloneRequest {
     /// Store the new volumes on the local storage of the source VM's host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub local: bool,
-}
-added [
     /// Give the copied disks new serial numbers and WWNs. By default they keep those that were set,
     /// because a guest may find its file systems by them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_disk_identities: bool,
-]
-released VmClone in clone;
 }
 
 /// Result of cloning or importing a VM.

@@ -37,7 +37,7 @@ pub struct VolumeCreate {
     #[serde(default, skip_serializing_if = "VolumeKind::is_disk")]
     pub kind: VolumeKind,
     /// Records that the volume is created for this VM, so that tools may delete it with the VM. It
-    /// does not attach the volume. Not recorded while the cluster has hosts older than 0.4.0.
+    /// does not attach the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_vm: Option<Ref>,
     /// Encrypts the volume. It is also encrypted if its pool or project requires that, or if its

@@ -55,12 +55,6 @@ impl Failure {
         matches!(self, Self::Client(error) if error.is_transient())
     }
 
-    pub(crate) fn unsupported(feature: &str) -> Self {
-        Self::Ended(format!(
-            "the server's version does not support {feature}; update it with `lqx cluster update`"
-        ))
-    }
-
     /// An object that the client looked up in a list does not exist.
     pub(crate) fn not_found(kind: &str, name: impl fmt::Display) -> Self {
         Self::Ended(format!("{kind} `{name}` not found"))
@@ -75,17 +69,6 @@ impl Failure {
     pub(crate) fn here(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what = what.into();
         |source| Self::Here { what, source }
-    }
-}
-
-/// `None` if the server's version lacks the endpoint. The objects named in the request must be
-/// known to exist, because a missing object has the same error code.
-pub(crate) fn if_supported<T>(result: Result<T, ClientError>) -> Result<Option<T>, Failure> {
-    match result {
-        Err(ClientError::Refused {
-            status: 404 | 405, ..
-        }) => Ok(None),
-        other => Ok(Some(other?)),
     }
 }
 
@@ -109,7 +92,11 @@ impl fmt::Display for Report<'_> {
             write!(f, "\n  hint: {}", error.hint)?;
             // Requests are built from this version's types.
             if error.message.contains("unknown field `") {
-                write!(f, "\n  hint: {}", Failure::unsupported("this setting"))?;
+                write!(
+                    f,
+                    "\n  hint: the server's version does not support this setting; update it with \
+                     `lqx cluster update`"
+                )?;
             }
             if let Some(id) = &error.request_id {
                 write!(f, "\n  request: {id}")?;

@@ -66,7 +66,7 @@ pub(crate) fn percent_bar(what: &str) -> ProgressBar {
 }
 
 /// Names the running task of a job whose reply has no task ID. The job has already started, so a
-/// failed lookup is not an error. Older clusters have no such task.
+/// failed lookup is not an error.
 pub(crate) async fn note_job(client: &Client, is_job: impl Fn(&Task) -> bool) {
     if let Ok(tasks) = client.task_list(None).await
         && let Some(task) = tasks

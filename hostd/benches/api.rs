@@ -34,7 +34,7 @@ use hostd::http::{
 use hostd::install::fetch::hex;
 use hostd::metrics::Metrics;
 use hostd::peers::Peers;
-use hostd::reconcile::{Hands, Reconcilers};
+use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd::storage::images::FileImages;
 use hostd_state::{Command, Meta};
 use http_body_util::{BodyExt as _, Full};
@@ -203,7 +203,7 @@ impl Host {
             heartbeat: Duration::from_millis(250),
             election_min: Duration::from_secs(1),
             election_max: Duration::from_secs(2),
-            level: hostd_state::level::LEVEL,
+            level: hostd_state::apply::level::LEVEL,
             lease: Duration::from_secs(10),
         })
         .await?;
@@ -222,13 +222,8 @@ impl Host {
         let meta = Meta::host(Millis::now());
         cluster.propose(meta, register).await?;
         let images = FileImages::open_store(&dir.join("data"))?;
-        let fake = fake::hands();
-        let hands = Hands {
-            launcher: fake.launcher,
-            volumes: fake.volumes,
-            images: images.clone(),
-            links: fake.links,
-        };
+        let fake = fake::backends();
+        let hands = HostBackends::new(fake.launcher, fake.volumes, images.clone(), fake.links);
         let reconcilers = Reconcilers::spawn(&cluster, host, hands);
         let auth = AuthConfig {
             hash_cost: HashCost::CHEAPEST,

@@ -48,7 +48,7 @@ fn main() -> anyhow::Result<()> {
             heartbeat: Duration::from_millis(500),
             election_min: Duration::from_secs(5),
             election_max: Duration::from_secs(10),
-            level: hostd_state::level::LEVEL,
+            level: hostd_state::apply::level::LEVEL,
             lease: Duration::from_secs(60),
         };
         let cluster = Cluster::start(config).await?;

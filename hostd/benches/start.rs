@@ -149,7 +149,7 @@ fn ours_once(config: &LaunchConfig, kernel: &Path) -> Result<Duration> {
     };
     let folder = VmFolder::of(&config.run, plan.vm);
     let start = Instant::now();
-    let launched = launch(config, None, &plan, opened, UID_FIRST)?;
+    let launched = launch(config, None, &plan, opened, UID_FIRST, None)?;
     let mut serial = UnixStream::connect(folder.serial())?;
     let first = first_byte(&mut serial);
     let taken = start.elapsed();

@@ -11,7 +11,7 @@ use api::units::Millis;
 use futures_util::StreamExt as _;
 use hostd::cluster::{Cluster, ClusterConfig, Founding};
 use hostd::peers::Peers;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta};
 
 const WATCHERS: usize = 1000;

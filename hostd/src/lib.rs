@@ -45,8 +45,3 @@ pub use hostd_network as network;
 pub use hostd_storage::{self as storage, convert_child};
 pub use hostd_sys::{archive, report};
 pub use hostd_vms::{self as vms, folder_child, tpm_child, vmm_child};
-
-// The paths of earlier releases.
-pub use self::joining::backup;
-pub use self::outbound::download;
-pub use self::protection::{backup_exports, exports, points_in_time};

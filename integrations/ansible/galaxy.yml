@@ -1,6 +1,6 @@
 namespace: limiquantix
 name: cluster
-version: 0.6.0
+version: 0.7.0
 readme: README.md
 authors: [The limiquantix maintainers]
 description: Inventory and modules for limiquantix clusters

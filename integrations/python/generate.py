@@ -1,12 +1,12 @@
 """Writes the Python client's source tree: the generated code, overlaid with `limiquantix/`."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-
-import tomllib
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parent.parent
@@ -22,14 +22,25 @@ SETTINGS = {
 }
 
 
-def set_user_agent(client: Path) -> None:
-    """Names the release in each request. Hosts take httpx's default for the client of 0.3.0."""
-    version = tomllib.loads((HERE / "pyproject.toml").read_text())["project"]["version"]
-    source, default = client.read_text(), "headers=self._headers,"
-    if default not in source:
-        raise ValueError(f"{client} does not contain `{default}`")
-    named = f'headers={{"User-Agent": "limiquantix-python/{version}", **self._headers}},'
-    client.write_text(source.replace(default, named))
+def open_unions(schemas: dict[str, Any]) -> None:
+    """Makes the generated code keep an unknown variant as the string or dictionary that it is."""
+    for schema in schemas.values():
+        if "oneOf" in schema:
+            schema["oneOf"].append({})
+
+
+def open_enums(schemas: dict[str, Any], models: Path) -> None:
+    """Derives the named enums from `OpenEnum`. The others select a variant, and stay closed."""
+    closed = {name for name, schema in schemas.items() if "enum" in schema}
+    for model in models.glob("*.py"):
+        source = model.read_text()
+        found = re.search(r"^class (\w+)\(StrEnum\):", source, re.MULTILINE)
+        if found and found[1] in closed:
+            closed.remove(found[1])
+            source = source.replace("from enum import StrEnum", "from ..enums import OpenEnum")
+            model.write_text(source.replace("(StrEnum):", "(OpenEnum):"))
+    if closed:
+        raise ValueError(f"the generator wrote no `StrEnum` for {sorted(closed)}")
 
 
 def generate(out: Path) -> None:
@@ -38,6 +49,8 @@ def generate(out: Path) -> None:
     for operations in document["paths"].values():
         for operation in operations.values():
             operation["responses"].pop("default", None)
+    schemas = document["components"]["schemas"]
+    open_unions(schemas)
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     (out / "openapi.json").write_text(json.dumps(document))
@@ -45,7 +58,7 @@ def generate(out: Path) -> None:
     command = ["openapi-python-client", "generate", "--meta=none", "--fail-on-warning"]
     command += ["--path=openapi.json", "--config=generator.json", "--output-path=limiquantix"]
     subprocess.run(command, cwd=out, check=True)
-    set_user_agent(out / "limiquantix/client.py")
+    open_enums(schemas, out / "limiquantix/models")
     shutil.rmtree(out / "limiquantix/.ruff_cache", ignore_errors=True)
     shutil.copytree(HERE / "limiquantix", out / "limiquantix", dirs_exist_ok=True)
     shutil.copy(HERE / "pyproject.toml", out)

@@ -23,10 +23,10 @@ class Cluster:
 
     ssh_key = SSH_KEY
 
-    def __init__(self, home, release, hosts, vms, programs=PROGRAMS):
+    def __init__(self, home, release, hosts, vms):
         self.home, self.release = home, release
         self.directory = home / "cluster"
-        self.command = [programs / "hostd-dev", f"--dir={self.directory}", f"--hosts={hosts}"]
+        self.command = [PROGRAMS / "hostd-dev", f"--dir={self.directory}", f"--hosts={hosts}"]
         self.command.append(f"--vms={vms}")
         self.start()
         login = tomllib.loads((self.directory / "lqx.toml").read_text())["appliances"]["dev-1"]
@@ -36,7 +36,7 @@ class Cluster:
         self.env |= {f"LQX_{key.upper()}": value for key, value in login.items()}
         self.env |= {"HOME": str(home), "LQX_CONFIG": str(self.directory / "lqx.toml")}
         self.env |= {"CHECKPOINT_DISABLE": "1", "LC_ALL": "C.UTF-8"}
-        self.env["PATH"] = f"{programs}:{self.env['PATH']}"
+        self.env["PATH"] = f"{PROGRAMS}:{self.env['PATH']}"
         (home / "id_ed25519.pub").write_text(SSH_KEY + "\n")
         self.run("qemu-img create -q -f qcow2 debian.qcow2 8M")
 
@@ -100,20 +100,10 @@ def release(tmp_path_factory):
 def start_cluster(tmp_path_factory, release):
     started = []
 
-    def start(hosts=1, vms=0, programs=PROGRAMS):
-        started.append(Cluster(tmp_path_factory.mktemp("home"), release, hosts, vms, programs))
+    def start(hosts=1, vms=0):
+        started.append(Cluster(tmp_path_factory.mktemp("home"), release, hosts, vms))
         return started[-1]
 
     yield start
     for cluster in started:
         cluster.stop()
-
-
-@pytest.fixture
-def older_cluster(start_cluster):
-    """A cluster of release 0.5.0. `LQX_PROGRAMS_050` names a folder with `hostd-dev` and `lqx`."""
-    if "LQX_PROGRAMS_050" not in os.environ:
-        pytest.skip("LQX_PROGRAMS_050 is not set")
-    cluster = start_cluster(programs=Path(os.environ["LQX_PROGRAMS_050"]))
-    cluster.add_pool_and_template()
-    return cluster

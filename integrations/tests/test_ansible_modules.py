@@ -213,19 +213,6 @@ def test_check_mode_needs_neither_write_access_nor_the_results_of_earlier_tasks(
         tasks.refused("not_found", "vm", name="checked", **later)
 
 
-def test_a_host_without_the_apply_call_is_reported(tasks, client, before_writes):
-    def as_release_0_3(target):
-        if target.endswith("/apply"):
-            raise client.ApiError("not_found", "no such path")
-
-    tasks.changed("vm", name="old", **SMALL)
-    with before_writes(as_release_0_3):
-        assert "0.4.0" in tasks.refused("not_ready", "vm", name="old", vcpus=2)["msg"]
-        tasks.refused("not_ready", "vm", name="old-new", disk_size="8M", **SMALL)
-        assert tasks.changed("vm", name="old", power="running", **SMALL)
-    assert tasks.api.find("vms", "old-new") is None and tasks.volumes("old-new") == []
-
-
 @pytest.mark.parametrize("check", [False, True])
 def test_an_unknown_project_is_an_error_in_every_module(tasks, check):
     for module, options in [
@@ -506,17 +493,6 @@ def test_a_protected_vm_is_not_touched_by_a_deletion(tasks):
     tasks.converge("vm", name="guarded", deletion_protection=False)
     tasks.converge("vm", **absent)
     assert tasks.volumes("guarded") == []
-
-
-def test_an_older_host_gets_no_setting_that_is_off(older_cluster, client):
-    tasks = Tasks(older_cluster, client)
-    add_networks(tasks)
-    off = {"deletion_protection": False, "disconnected_nics": []}
-    for name, source in [("created", SMALL), ("deployed", {"template": "debian"})]:
-        tasks.converge("vm", name=name, networks=["left"], **source, **off)
-        tasks.converge("vm", name=name, networks=["right", "left"], notes="changed", **off)
-    for on in ({"deletion_protection": True}, {"disconnected_nics": [0]}):
-        assert "unknown field" in tasks.refused("bad_request", "vm", name="created", **on)["msg"]
 
 
 def test_identity_is_set_kept_and_cleared(tasks):

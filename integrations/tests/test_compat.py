@@ -22,33 +22,6 @@ def test_the_python_client_keeps_its_names_and_parameters(monkeypatch):
     assert surface.broken((BASELINE / "python-client.txt").read_text(), surface.python()) == []
 
 
-def variants(node):
-    """The enum values and union members of a schema, including those of its inline schemas."""
-    if isinstance(node, list):
-        return set().union(*map(variants, node))
-    if not isinstance(node, dict):
-        return set()
-    members = {str(it.get("required", it.get("$ref"))) for it in node.get("oneOf", [])}
-    return members | set(node.get("enum", [])) | variants(list(node.values()))
-
-
-def test_the_python_client_can_read_every_enum_of_its_release():
-    old, new = (
-        json.loads((it / "openapi.json").read_text())["components"]["schemas"]
-        for it in [BASELINE, REPOSITORY / "api"]
-    )
-    added = {}
-    for name, schema in old.items():
-        fields = schema.get("properties", {})
-        current = [new[name]["properties"][it] for it in fields] or new[name]
-        if values := variants(current) - variants(schema):
-            added[name] = values
-    # Only requests hold these.
-    for name in ["MachineType", "NicUpdate", "VerificationGroup", "VmSetting"]:
-        added.pop(name, None)
-    assert added == {}, "the released client rejects these values in a reply"
-
-
 def test_the_ansible_collection_keeps_its_options(monkeypatch):
     monkeypatch.syspath_prepend(REPOSITORY / "integrations/ansible")
     assert surface.broken((BASELINE / "ansible-options.txt").read_text(), surface.ansible()) == []

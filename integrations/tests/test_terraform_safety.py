@@ -4,7 +4,6 @@ The tests share one cluster. Each has its own state and its own names.
 """
 
 import json
-import re
 
 import pytest
 from conftest import Cluster
@@ -441,28 +440,6 @@ def test_a_failed_creation_leaves_no_protected_vm(workspace, cluster):
     workspace.edit("{}", "{ size_mib = 8 }")
     assert workspace.report("apply")[0] == {"vm.halfway": "replace"}
     assert protection_and_links(cluster, "halfway") == (True, [])
-
-
-def test_an_older_host_gets_no_setting_that_is_off(older_cluster):
-    older_cluster.run(
-        "lqx network create a --uplink eth0 --vlan 10; lqx network create b --uplink eth0 --vlan 11"
-    )
-    a, b = (nic(it, ", disconnected = false") for it in "ab")
-    settings = ["deletion_protection = false", f"nics = [{a}]"]
-    vms = vm("created", *settings) + vm("deployed", DEPLOYED, *settings)
-    workspace = Workspace(older_cluster, TEMPLATE + network("a") + network("b") + vms)
-    workspace.apply()
-
-    # The state of an older provider lacks both attributes.
-    path = older_cluster.home / "terraform.tfstate"
-    path.write_text(re.sub(r'"(deletion_protection|disconnected)": ?false,', "", path.read_text()))
-    workspace.edit(a, f"{a}, {b}")
-    assert "could not be checked" not in workspace.report("apply -refresh=false")[1]
-    assert protection_and_links(older_cluster, "created") == (False, [False, False])
-
-    workspace.edit("deletion_protection = false", PROTECTED)
-    assert "unknown field `deletion_protection`" in workspace.report("apply", status=1)[1]
-    workspace.destroy()
 
 
 def test_identity_is_set_kept_and_cleared(workspace, cluster):

@@ -80,24 +80,8 @@ pub async fn demonstration_in_pool(
         .await
         .context("making the guest's volume")?;
     let mut vm = demonstration(name)?;
-    vm.disks.push(DiskSpec {
-        volume: volume.parse()?,
-        read_only: false,
-        limits: Default::default(),
-        bus: Default::default(),
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
-    });
-    vm.nics.push(NicSpec {
-        network: NETWORK.parse()?,
-        mac: None,
-        limits: Default::default(),
-        model: None,
-        queues: None,
-        security: None,
-    });
+    vm.disks.push(DiskSpec::new(volume.parse()?));
+    vm.nics.push(NicSpec::new(NETWORK.parse()?));
     Ok(vm)
 }
 

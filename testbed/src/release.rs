@@ -38,11 +38,6 @@ impl Older {
             version: version.to_owned(),
         })
     }
-
-    /// Whether this is 0.1.0 or 0.2.0.
-    pub fn predates_0_3(&self) -> bool {
-        ["0.1.0", "0.2.0"].contains(&self.version.as_str())
-    }
 }
 
 /// A version.

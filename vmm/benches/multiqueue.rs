@@ -23,7 +23,7 @@ use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
 use virtio_queue::{Queue, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 use vmm::config::DiskConfig;
-use vmm::devices::virtio::block_with_threads;
+use vmm::devices::virtio::block;
 use vmm::devices::virtio::device::{Activation, ActiveQueue, VirtioInterrupt, feature};
 use vmm::interrupt::{EventLinks, Interrupts};
 use vmm::machine::RamRange;
@@ -200,7 +200,7 @@ fn measure_ours(path: &Path, driver: Driver, threads: u8) -> Result<Rates> {
     };
     let volume = File::options().read(true).write(true).open(path)?;
     let standstill = PauseConditions::new(None)?;
-    let (mut device, _) = block_with_threads(&config, volume.into(), vec![], &standstill, threads)?;
+    let (mut device, _) = block(&config, volume.into(), vec![], &standstill, threads)?;
     let mut queues = Vec::new();
     for (index, ring) in (0..).zip(&driver.rings) {
         let mut queue = Queue::new(RING)?;

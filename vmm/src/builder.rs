@@ -182,22 +182,12 @@ struct Context<'a> {
     metrics: Registry,
 }
 
-/// Builds everything but the event loop. The machine is in its reset state, or in the state of
-/// `origin`. `started` is the start time of the process, for the metrics.
+/// Builds everything but the event loop. The machine is in its reset state with `present` vCPUs, or
+/// in the state of `origin`. `started` is the start time of the process, for the metrics.
 ///
 /// During a handover, the guest runs in the old process until memory and vCPUs exist here. No disk
 /// is opened before that.
 pub fn build(
-    plan: &MachinePlan,
-    origin: Option<Origin>,
-    inventory: Inventory,
-    started: Instant,
-) -> Result<Machine, BuildError> {
-    build_with_vcpus(plan, origin, inventory, started, plan.config.vcpus.into())
-}
-
-/// Like [`build`], with `present` vCPUs unless `origin` has another count.
-pub(crate) fn build_with_vcpus(
     plan: &MachinePlan,
     origin: Option<Origin>,
     inventory: Inventory,
@@ -256,7 +246,12 @@ pub(crate) fn build_with_vcpus(
     let (exit, metrics, pause) = (&context.exit, &context.metrics, &context.standstill);
     let vcpus = Vcpus::start(&parts.vcpus, present, kind, &buses, exit, metrics, pause)?;
     let (crash, memory) = (pci.panic.crash().clone(), Arc::clone(&core.memory));
-    vcpus.set_diagnostics(Diagnostics::new(crash, memory, &plan.options, metrics));
+    vcpus.set_diagnostics(Diagnostics::new(
+        crash,
+        memory,
+        plan.config.ignore_unknown_msrs,
+        metrics,
+    ));
     vcpus.set_backdoor(Backdoor {
         tools: tools.as_ref().map(|server| server.tools().clone()),
         is_reserved: plan.reserves_backdoor(),

@@ -4,15 +4,14 @@
 //! Nothing is checked beyond the shape: that is [`crate::machine`]'s work.
 
 mod devices;
-mod options;
 mod tools;
+pub(crate) mod wire_0_6;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::devices::*;
-pub use self::options::{DeviceOptions, DiskIdentity, ExtendedConfig, Options};
 pub(crate) use self::tools::read_json;
 pub use self::tools::{GuestInfo, ToolsConfig};
 use crate::arch::x86_64::cpu_model::FeatureWord;
@@ -33,10 +32,14 @@ pub const HOTPLUG_PORTS_MAX: u8 = 8;
 pub const RTC_OFFSET_MAX_SECONDS: i64 = 36_525 * 86_400;
 /// The longest kernel command line, terminator included (`COMMAND_LINE_SIZE` of x86 Linux).
 pub const CMDLINE_MAX: usize = 2048;
+/// The longest SMBIOS string, ACPI label or text of a disk's identity, in bytes. A page of SCSI
+/// vital product data then has a length of one byte.
+pub const TEXT_MAX: usize = 128;
 
 /// One virtual machine. Its JSON form can contain keys, and must not be stored or logged.
 ///
-/// This type and the types inside it gain no fields. New options belong to [`ExtendedConfig`].
+/// A new field, here or in a device, is omitted while it has its default, because the previous
+/// release refuses unknown fields. Live upgrade and hot-add then carry it by themselves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmmConfig {
@@ -206,6 +209,31 @@ pub struct VmmConfig {
         with = "crate::crypt::exposed"
     )]
     pub variables_key: Option<Key>,
+    /// Whether an MSR that KVM does not know reads as zero and discards writes. Otherwise the guest
+    /// gets a general protection fault, as on a CPU without that register.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ignore_unknown_msrs: bool,
+    /// The cores of each socket, which the vCPUs fill in order. 0 makes each NUMA node a socket.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cores_per_socket: u8,
+    /// Whether SMBIOS holds the UUID's bytes in order, as on VMware, instead of little endian.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub vmware_uuid_order: bool,
+    /// SMBIOS strings that replace the defaults, by their names in Linux's `/sys/class/dmi/id`, and
+    /// `oem_string_1` to `oem_string_4`. An empty string is left out of the tables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub smbios: BTreeMap<String, String>,
+    /// The interface that VMware Tools use. Saved state requires the same presence or absence.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub vmware_tools: Option<ToolsConfig>,
+    /// Whether the host's KVM has `enable_vmware_backdoor=1`. Machine types before `q35-lqx-4` then
+    /// lose their performance counters too, through which guest processes could read host clocks.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub vmware_backdoor: bool,
+    /// If not 0, the descriptor of each writable disk is a socket to its source, and the disk is a
+    /// virtio-blk device. The guest's writes stay in at most this many MiB of RAM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub scratch_mib: u32,
 }
 
 /// A version of the virtual hardware. What a guest can see of a released type never changes.
@@ -224,6 +252,9 @@ pub enum MachineType {
     /// Adds larger virtio-console queues.
     #[serde(rename = "q35-lqx-4")]
     Q35Lqx4,
+    /// The same hardware as `q35-lqx-4`.
+    #[serde(rename = "q35-lqx-5")]
+    Q35Lqx5,
 }
 
 impl MachineType {
@@ -234,6 +265,7 @@ impl MachineType {
             Self::Q35Lqx2 => "q35-lqx-2",
             Self::Q35Lqx3 => "q35-lqx-3",
             Self::Q35Lqx4 => "q35-lqx-4",
+            Self::Q35Lqx5 => "q35-lqx-5",
         }
     }
 }
@@ -520,6 +552,13 @@ impl VmmConfig {
             slot_numbers: BTreeMap::new(),
             saved_key: None,
             variables_key: None,
+            ignore_unknown_msrs: false,
+            cores_per_socket: 0,
+            vmware_uuid_order: false,
+            smbios: BTreeMap::new(),
+            vmware_tools: None,
+            vmware_backdoor: false,
+            scratch_mib: 0,
         }
     }
 
@@ -558,6 +597,11 @@ impl VmmConfig {
         fds.extend(self.folders.iter_mut().map(|folder| &mut folder.fd));
         if let Some(tpm) = &mut self.tpm {
             fds.extend([&mut tpm.control_fd, &mut tpm.data_fd]);
+        }
+        if let Some(tools) = &mut self.vmware_tools {
+            fds.push(&mut tools.agent_fd);
+            fds.extend(&mut tools.guestinfo_fd);
+            fds.extend(&mut tools.writes_fd);
         }
         if let Some(passthrough) = &mut self.passthrough {
             fds.push(&mut passthrough.container_fd);

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::{DeviceOptions, DiskConfig, NicConfig, RateLimits, is_default};
+use crate::config::{DiskConfig, NicConfig, RateLimits, wire_0_6};
 pub use crate::crash::GuestCrash;
 use crate::crypt::Key;
 use crate::disk::merging::{MergeState, MergeStep};
@@ -36,6 +36,10 @@ pub struct Request {
     /// Chosen by the asker, repeated in the reply.
     pub id: u64,
     /// What to do.
+    #[serde(
+        serialize_with = "wire_0_6::write_operation",
+        deserialize_with = "wire_0_6::read_operation"
+    )]
     pub op: Operation,
 }
 
@@ -177,14 +181,6 @@ pub enum Operation {
     },
     /// Plug a NIC into a free slot; descriptors as in its configuration: its taps, then those of vhost-net.
     AddNic(NicConfig),
-    /// Hot-adds a disk or NIC whose options are not the defaults; see [`Self::with_options`].
-    #[non_exhaustive]
-    AddWithOptions {
-        /// [`Self::AddDisk`] or [`Self::AddNic`], which also determines the descriptors.
-        add: Box<Operation>,
-        /// The options of the new device.
-        options: DeviceOptions,
-    },
     /// Plug a PCI device of the host's into a free slot; descriptors: a VFIO container that nothing is mapped in yet, and the device, which is in it. The
     /// machine can be saved again when it has gone.
     AddPci {
@@ -221,8 +217,8 @@ pub enum Operation {
         /// What it sends.
         transmit: RateLimits,
     },
-    /// Connects or disconnects a NIC; see [`Self::set_link`].
-    #[non_exhaustive]
+    /// Connects or disconnects a NIC, and notifies the guest's driver. After the reply to a
+    /// disconnect, no frame passes in either direction. Idempotent.
     SetLink {
         /// The NIC's ID.
         nic: String,
@@ -272,22 +268,6 @@ pub enum DeviceKind {
 }
 
 impl Operation {
-    /// Connects or disconnects a NIC, and notifies the guest's driver. After the reply to a
-    /// disconnect, no frame passes in either direction. Idempotent.
-    pub fn set_link(nic: String, connected: bool) -> Self {
-        Self::SetLink { nic, connected }
-    }
-
-    /// Adds the new device's options to [`Self::AddDisk`] or [`Self::AddNic`]. Default options
-    /// leave the request unchanged, so that older processes still accept it.
-    pub fn with_options(self, options: DeviceOptions) -> Self {
-        if is_default(&options) {
-            return self;
-        }
-        let add = Box::new(self);
-        Self::AddWithOptions { add, options }
-    }
-
     /// How many descriptors come with it.
     pub fn descriptors(&self) -> usize {
         match self {
@@ -305,7 +285,6 @@ impl Operation {
             },
             Self::MergeDisk { step, .. } => usize::from(matches!(step, MergeStep::Start { .. })),
             Self::AddNic(nic) => nic.tap_fds.len() + nic.vhost_fds.len(),
-            Self::AddWithOptions { add, .. } => add.descriptors(),
             Self::AddPci { .. } | Self::PointInTime(_) => 2,
             Self::ChangeMedium { inserted, .. } => usize::from(*inserted),
             Self::Save
@@ -475,7 +454,6 @@ pub enum Event {
     GuestPanicked,
     /// The guest has reported a crash and keeps running, usually to write its own dump. Sent again
     /// if a stop code follows. Also the greeting of a new connection from then on.
-    #[non_exhaustive]
     GuestCrashed {
         /// What the guest has reported.
         crash: GuestCrash,
@@ -532,28 +510,13 @@ pub enum Event {
     },
 }
 
-impl Event {
-    /// Creates [`Self::GuestCrashed`].
-    pub fn guest_crashed(crash: GuestCrash) -> Self {
-        Self::GuestCrashed { crash }
-    }
-}
-
 /// An emulated device that no longer processes requests, while the VM keeps running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StoppedDevice {
     /// The prefix of its metrics, such as `disk.root`, `nic.lan` or `balloon`.
     pub name: String,
     /// Why it stopped.
     pub cause: String,
-}
-
-impl StoppedDevice {
-    /// Describes a stopped device.
-    pub fn new(name: String, cause: String) -> Self {
-        Self { name, cause }
-    }
 }
 
 /// A line from the VM process: a reply or an event.

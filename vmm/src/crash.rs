@@ -16,7 +16,6 @@ use crate::save::part::{Persist, RestorePartError, SavePartError};
 
 /// What a guest has reported about its crash. All values are the guest's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct GuestCrash {
     /// The first Hyper-V crash register, in which Windows reports its bug check code. A report
     /// through pvpanic has none.

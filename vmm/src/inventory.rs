@@ -17,8 +17,8 @@ use rustix::net::{
 };
 
 use crate::config::{
-    BackingConfig, Boot, BootDevice, DeviceOptions, DiskConfig, DiskFormat, ExtendedConfig,
-    NicConfig, Options, PredecessorConfig, RateLimits, TpmConfig, VmmConfig,
+    BackingConfig, Boot, BootDevice, DiskConfig, DiskFormat, NicConfig, PredecessorConfig,
+    RateLimits, TpmConfig, VmmConfig, wire_0_6,
 };
 use crate::control::DeviceKind;
 use crate::crypt::Key;
@@ -36,7 +36,6 @@ const DESCRIPTORS_MAX: usize = 4096;
 pub struct Inventory {
     /// Its numbers are the keys of `copies`.
     config: VmmConfig,
-    options: Options,
     copies: BTreeMap<i32, OwnedFd>,
     revision: u64,
     /// The devices of [`MachinePlan::ejectable`] that are still there.
@@ -68,7 +67,6 @@ impl Inventory {
         Ok(Self {
             copies: copies.collect::<Result<_, _>>()?,
             config,
-            options: Options::default(),
             revision: 0,
             ejectable: BTreeMap::new(),
         })
@@ -80,14 +78,9 @@ impl Inventory {
     }
 
     /// Records the slots and the boot size that the machine was built with, which a saved state or
-    /// a migration's source may have determined. Also records the plan's options.
-    pub(crate) fn set_layout(&mut self, plan: &MachinePlan) -> Result<(), TakeFdError> {
+    /// a migration's source may have determined.
+    pub(crate) fn set_layout(&mut self, plan: &MachinePlan) {
         let built = &plan.config;
-        let mut options = plan.options.clone();
-        for fd in options.fds_mut() {
-            *fd = self.keep(fds::copy("a VM resource", *fd)?);
-        }
-        self.options = options;
         self.config.pci_slots.clone_from(&built.pci_slots);
         (self.config.memory_mib, self.config.vcpus) = (built.memory_mib, built.vcpus);
         self.ejectable = plan.ejectable();
@@ -96,13 +89,12 @@ impl Inventory {
             let slots = plan.slots.iter().map(|it| (it.device.key(built), it.slot));
             self.config.pci_slots.extend(slots);
         }
-        Ok(())
     }
 
     /// Replaces the file of the host's guestinfo.
     pub(crate) fn set_guestinfo(&mut self, file: OwnedFd) {
         let number = self.keep(file);
-        if let Some(tools) = &mut self.options.vmware_tools {
+        if let Some(tools) = &mut self.config.vmware_tools {
             tools.guestinfo_fd = Some(number);
         }
         self.changed();
@@ -123,14 +115,11 @@ impl Inventory {
         self.config.nics.iter().find(|nic| nic.id == id)
     }
 
-    /// Returns the current options of a disk or NIC.
-    pub(crate) fn options(&self, kind: DeviceKind, id: &str) -> DeviceOptions {
-        self.options.device(kind, id)
-    }
-
-    /// Replaces the options of a disk or NIC.
-    pub(crate) fn set_options(&mut self, kind: DeviceKind, id: &str, options: DeviceOptions) {
-        self.options.set_device(kind, id, options);
+    /// Records the link state of a NIC.
+    pub(crate) fn set_disconnected(&mut self, id: &str, disconnected: bool) {
+        if let Some(nic) = self.config.nics.iter_mut().find(|nic| nic.id == id) {
+            nic.disconnected = disconnected;
+        }
         self.changed();
     }
 
@@ -144,11 +133,7 @@ impl Inventory {
     /// Forgets the copies that nothing names any more.
     fn changed(&mut self) {
         self.revision += 1;
-        let named = self
-            .config
-            .fds_mut()
-            .into_iter()
-            .chain(self.options.fds_mut());
+        let named = self.config.fds_mut().into_iter();
         let named: Vec<i32> = named.map(|fd| *fd).collect();
         self.copies.retain(|number, _| named.contains(number));
     }
@@ -178,7 +163,6 @@ impl Inventory {
     /// A disk or NIC has gone.
     pub fn remove(&mut self, kind: DeviceKind, id: &str) {
         self.ejectable.remove(&kind.key(id));
-        self.options.set_device(kind, id, DeviceOptions::default());
         let disk = self.config.disks.iter().position(|it| it.id == id);
         let nic = self.config.nics.iter().position(|it| it.id == id);
         let order = &mut self.config.boot_order;
@@ -304,9 +288,9 @@ impl Inventory {
         tpm: Option<[BorrowedFd<'_>; 2]>,
         predecessor: PredecessorConfig,
     ) -> io::Result<()> {
-        let (mut config, mut options) = (self.config.clone(), self.options.clone());
+        let mut config = self.config.clone();
         let places: BTreeMap<i32, i32> = self.copies.keys().copied().zip(0..).collect();
-        for fd in config.fds_mut().into_iter().chain(options.fds_mut()) {
+        for fd in config.fds_mut() {
             *fd = places.get(fd).copied().unwrap_or(*fd);
         }
         let mut free = places.len() as i32..;
@@ -323,10 +307,7 @@ impl Inventory {
             revision: self.revision,
             ..predecessor
         });
-        let text = serde_json::to_vec(&ExtendedConfig {
-            base: config,
-            options,
-        })?;
+        let text = wire_0_6::write_config(&config)?;
         let copies = self.copies.values().map(AsFd::as_fd);
         let fds = copies.chain(memories.iter().copied());
         let fds: Vec<_> = fds.chain(tpm.into_iter().flatten()).collect();
@@ -363,19 +344,8 @@ pub enum ReceiveError {
 /// the socket to the machine's process, which the receiver has to add. The sender is not trusted: all else has yet to be checked.
 ///
 /// # Errors
-/// See [`ReceiveError`]. A machine with [`Options`] is refused, because they would be lost.
+/// See [`ReceiveError`].
 pub fn receive(from: &UnixStream) -> Result<(VmmConfig, Vec<OwnedFd>), ReceiveError> {
-    let (text, fds) = receive_text(from)?;
-    Ok((serde_json::from_slice(&text)?, fds))
-}
-
-/// Like [`receive`], for a machine with any options.
-pub fn receive_extended(from: &UnixStream) -> Result<(ExtendedConfig, Vec<OwnedFd>), ReceiveError> {
-    let (text, fds) = receive_text(from)?;
-    Ok((serde_json::from_slice(&text)?, fds))
-}
-
-fn receive_text(from: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), ReceiveError> {
     let (mut text, mut fds) = (Vec::new(), Vec::new());
     let mut chunk = vec![0; 64 << 10];
     loop {
@@ -392,7 +362,7 @@ fn receive_text(from: &UnixStream) -> Result<(Vec<u8>, Vec<OwnedFd>), ReceiveErr
             }
         }
         if message.bytes == 0 {
-            return Ok((text, fds));
+            return Ok((wire_0_6::read_config(&text)?, fds));
         }
         text.extend_from_slice(chunk.get(..message.bytes).unwrap_or_default());
         let cut = message.flags.contains(ReturnFlags::CTRUNC);
@@ -519,27 +489,16 @@ mod tests {
     }
 
     #[test]
-    fn the_options_of_a_device_are_sent_until_it_is_removed() {
+    fn the_link_state_of_a_nic_is_sent() {
         let mut machine = machine();
         let nic = NicConfig::over("lan", vec![0], [2, 0, 0, 0, 0, 1]);
         machine.add_nic(&nic, vec![file("tap").into()]);
-        let disconnected = DeviceOptions {
-            disconnected: true,
-            ..DeviceOptions::default()
-        };
-        machine.set_options(DeviceKind::Nic, "lan", disconnected.clone());
-        let socket = |machine: &Inventory| {
-            let (one, other) = UnixStream::pair().unwrap();
-            let more = PredecessorConfig::default();
-            machine.send(&one.into(), &[], None, more).unwrap();
-            other
-        };
-        let (config, _) = receive_extended(&socket(&machine)).unwrap();
-        assert_eq!(config.options.device(DeviceKind::Nic, "lan"), disconnected);
-        assert!(receive(&socket(&machine)).is_err());
-
-        machine.remove(DeviceKind::Nic, "lan");
-        receive(&socket(&machine)).unwrap();
+        for disconnected in [true, false] {
+            let revision = machine.revision();
+            machine.set_disconnected("lan", disconnected);
+            assert!(machine.revision() > revision);
+            assert_eq!(sent(&machine).0.nics[0].disconnected, disconnected);
+        }
     }
 
     #[test]

@@ -42,7 +42,6 @@ pub mod crypt;
 pub mod disk;
 pub mod net;
 
-mod compat;
 pub mod fds;
 pub mod metrics;
 pub mod rate_limit;
@@ -56,5 +55,4 @@ mod allocations;
 #[cfg(test)]
 mod fuzz;
 
-pub use compat::standstill;
-pub use vm::{run, run_extended};
+pub use vm::run;

@@ -15,10 +15,10 @@ mod devices;
 mod factory;
 mod firmware;
 mod leaving;
+mod link;
 mod memory_resize;
 mod merging;
 mod moving;
-mod options;
 mod pci;
 mod scsi;
 mod thread;
@@ -43,8 +43,6 @@ pub use self::thread::{
     SnapshotRequest, Ticket,
 };
 use self::trouble::Trouble;
-pub use crate::compat::plug::*;
-use crate::config::DeviceOptions;
 use crate::control::{Answer, DeviceKind, Operation, Outcome};
 use crate::event_loop::Wake;
 use crate::inventory::Inventory;
@@ -129,9 +127,8 @@ impl Worker {
 
     fn perform(&mut self, operation: Operation, fds: Vec<OwnedFd>, ticket: Ticket) {
         let result = match operation {
-            Operation::AddDisk(config) => self.add_disk(&config, &Default::default(), fds),
-            Operation::AddNic(config) => self.add_nic(&config, &DeviceOptions::default(), fds),
-            Operation::AddWithOptions { add, options } => self.add_with_options(&add, options, fds),
+            Operation::AddDisk(config) => self.add_disk(&config, fds),
+            Operation::AddNic(config) => self.add_nic(&config, fds),
             Operation::SetLink { nic, connected } => self.set_link(&nic, connected),
             Operation::AddPci { id } => self.add_pci(&id, fds),
             Operation::ResizeDisk { disk, bytes } => self.resize_disk(disk, bytes),

@@ -40,11 +40,11 @@ pub(crate) use self::diagnostics::Diagnostics;
 use crate::bus::Bus;
 use crate::control::ExitReason;
 use crate::devices::vmware;
+use crate::exit::ExitSignal;
 use crate::metrics::{Counter, Registry};
 use crate::pause::PauseConditions;
 use crate::seccomp::{self, SeccompError, ThreadKind};
 use crate::vcpu_throttle::{Pacer, Throttle};
-use crate::vm::ExitSignal;
 
 /// A vCPU thread's stack. Only pages that are used count.
 const STACK_BYTES: usize = 256 << 10;

@@ -37,13 +37,12 @@ use self::saving::Saving;
 use self::status::StatusReporter;
 use self::vcpus::Going;
 use crate::builder::Machine;
-use crate::config::{ExtendedConfig, VmmConfig};
+use crate::config::VmmConfig;
 use crate::control::server::Server;
 use crate::control::{Event, ExitReason, Message, Outcome, Refusal, RefusalCode, State};
 use crate::devices::serial::kept::KeptOutput;
 use crate::devices::serial::sockets::SerialSockets;
 use crate::event_loop::EventLoop;
-pub use crate::exit::ExitSignal;
 use crate::report::chain;
 
 /// The time limit for pausing the vCPUs. A vCPU may first have to finish a slow device access.
@@ -57,17 +56,12 @@ const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 /// including the calling one, before the first guest instruction. Afterwards, the caller can do
 /// little more than exit the process.
 pub fn run(config: VmmConfig) -> ExitReason {
-    run_extended(config.into())
-}
-
-/// Like [`run`], with further options.
-pub fn run_extended(config: ExtendedConfig) -> ExitReason {
-    let reporter = match StatusReporter::new(&config.base, Instant::now()) {
+    let reporter = match StatusReporter::new(&config, Instant::now()) {
         Ok(reporter) => reporter,
         Err(message) => return ExitReason::Error { message },
     };
     reporter.report(State::Building, None);
-    let reason = match Vm::build(config.base, config.options, reporter.started) {
+    let reason = match Vm::build(config, reporter.started) {
         Ok(vm) => {
             reporter.rtc.get_or_init(|| Arc::clone(&vm.machine.rtc));
             (reporter.crash).get_or_init(|| vm.machine.panic.crash().clone());
@@ -220,6 +214,7 @@ mod tests {
 
     use super::*;
     use crate::control::Status;
+    use crate::exit::ExitSignal;
 
     #[test]
     fn the_first_reason_to_end_stays() {

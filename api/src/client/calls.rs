@@ -276,8 +276,6 @@ impl Client {
         limit: Option<u64>,
         offset: Option<u64>,
     ) -> Result<List<AuditRecord>, ClientError> {
-        // Older hosts reject the parameter, so the first page omits it.
-        let offset = offset.filter(|offset| *offset > 0);
         let query = [optional("limit", limit), optional("offset", offset)].concat();
         self.call(&table::audit_list, &[], &query, &()).await
     }
@@ -348,9 +346,7 @@ impl Client {
         progress: Option<UploadProgress>,
     ) -> Result<Image, ClientError> {
         let info = &table::image_upload.info;
-        // Older hosts refuse the parameter.
-        let query = Vec::from_iter((offset > 0).then_some(("offset", offset)));
-        let uri = uri(info, &[&image], &query);
+        let uri = uri(info, &[&image], &[("offset", offset)]);
         self.upload(info, &uri, source, rest_bytes, progress).await
     }
 

@@ -7,8 +7,7 @@ macro_rules! endpoints {
         $(#[doc = $doc:literal])+
         $name:ident $params:tt: $tag:ident $method:ident $path:literal, $rule:tt, $host:ident,
             $modes:ident, $request:ident $(<$body:ty>)? => $status:literal
-            $reply:ident $(<$item:ty>)? $(, $query:ident)* $([$secret:ident])?
-            $({ $extended:ident: $extended_body:ty })?;
+            $reply:ident $(<$item:ty>)? $(, $query:ident)* $([$secret:ident])?;
     )+) => {
         $(
             $(#[doc = $doc])+
@@ -44,9 +43,8 @@ macro_rules! endpoints {
                 }
             };
 
-            client_methods! {
-                $name $params $path ($crate::endpoints::$reply $(<$item>)?)
-                [$name $($body)?] $([$extended $extended_body])?
+            client_method! {
+                $name $params $path ($crate::endpoints::$reply $(<$item>)?) [$($body)?]
             }
         )+
 
@@ -101,15 +99,9 @@ macro_rules! is_secret {
     };
 }
 
-macro_rules! client_methods {
-    ($name:ident $params:tt $path:literal $reply:tt $($method:tt)+) => {
-        $(client_method!($name $params $path $reply $method);)+
-    };
-}
-
 macro_rules! client_method {
     ($name:ident (..) $($rest:tt)+) => {};
-    ($name:ident ($($param:ident),*) $path:literal ($reply:ty) [$method:ident $($body:ty)?]) => {
+    ($name:ident ($($param:ident),*) $path:literal ($reply:ty) [$($body:ty)?]) => {
         const _: () = assert!(
             $crate::endpoints::row::param_count($path)
                 == <[&str]>::len(&[$(stringify!($param)),*]),
@@ -118,7 +110,7 @@ macro_rules! client_method {
 
         impl $crate::client::Client {
             #[doc = concat!("The endpoint `", stringify!($name), "` of [`crate::endpoints`].")]
-            pub async fn $method(
+            pub async fn $name(
                 &self
                 $(, $param: impl std::fmt::Display + Sync)*
                 $(, body: &$body)?

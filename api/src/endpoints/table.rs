@@ -14,7 +14,6 @@
 //! | `modes` | See [`Modes`](super::Modes) |
 //! | `QUERY` | Any number of query parameters |
 //! | `[secret]` | Optional: see [`Info::secret`] |
-//! | `{ method: Type }` | Optional: a second client method, for the extensible form of the request |
 //!
 //! A rule's target is `Cluster`, `Project`, `Project from Kind`, `Filtered`, `FloatingIp` or the
 //! kind of the object in the path, such as `Vm`: see [`Target`](super::Target).

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DiskBus, DiskBusSet, NicModel, NicModelSet, OnDiskError, ScsiAddress, Vm, VmPatch, VmUpdate,
-    is_default,
+    DiskBus, DiskBusSet, NicModel, NicModelSet, OnDiskError, ScsiAddress, Vm, VmUpdate, is_default,
 };
 use crate::cloud_init::CloudInit;
 use crate::ids::{TaskId, VolumeId};
@@ -14,11 +13,10 @@ use crate::limits::{NicLimits, RateLimits};
 use crate::names::Ref;
 use crate::schema::ToSchema;
 
-crate::twins::twins! {
 /// The desired configuration of a VM. Whatever is omitted keeps its value, also within a device.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmApplyRequest {
+pub struct VmApply {
     /// Only validate the request and report its changes. A dry run does not need `allow_restart`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
@@ -29,20 +27,20 @@ pub struct VmApplyRequest {
     /// The settings, without `disks` and `nics`. A boot order refers to the desired lists; if it is
     /// omitted, its entries follow their devices.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
+    pub settings: VmUpdate,
     /// Whether firmware boot enforces Secure Boot. Unlike `settings.boot`, it keeps the boot order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secure_boot: Option<bool>,
     /// All disks, in guest order. Other disks are detached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disks: Option<Vec<DiskPatch>>,
+    pub disks: Option<Vec<DesiredDisk>>,
     /// Also delete those detached volumes that were created for this VM, and their data. Requires
     /// `volume_manage`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub delete_detached_volumes: bool,
     /// All NICs, in guest order. Other NICs are detached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub nics: Option<Vec<NicPatch>>,
+    pub nics: Option<Vec<DesiredNic>>,
     /// Replaces the cloud-init settings; an omitted host name or user data is kept. `interfaces`
     /// refers to the desired NICs. Without this field, each NIC keeps its static addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,14 +48,10 @@ pub struct VmApplyRequest {
     /// Removes the cloud-init settings, if the VM has any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub remove_cloud_init: bool,
-}
-added [
     /// Changes to store for the next start, if all other changes succeed. Cannot be combined with
     /// `allow_restart`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_start: Option<Box<VmNextStart>>,
-]
-released VmApply in apply where VmUpdate for VmPatch, DesiredDisk for DiskPatch, DesiredNic for NicPatch;
 }
 
 /// The part of a desired configuration that becomes the VM's pending changes.
@@ -67,7 +61,7 @@ released VmApply in apply where VmUpdate for VmPatch, DesiredDisk for DiskPatch,
 pub struct VmNextStart {
     /// Settings, as for `vm_pending_update`. A boot order refers to the desired devices.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub settings: VmPatch,
+    pub settings: VmUpdate,
     /// The buses of disks, by volume name or ID.
     #[serde(default, skip_serializing_if = "is_default")]
     pub disks: BTreeMap<String, DiskBusSet>,
@@ -78,9 +72,9 @@ pub struct VmNextStart {
 
 crate::disk_table! {
 /// A disk of the desired VM, identified by its volume.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct DiskPatch {
+pub struct DesiredDisk {
     /// Volume name or ID.
     pub volume: Ref,
     /// Whether the disk is read-only.
@@ -105,14 +99,13 @@ pub struct DiskPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub physical_sector_size: Option<u16>,
 } ..patch {}
-released DesiredDisk in disk;
 }
 
 crate::nic_table! {
 /// A NIC of the desired VM, identified by its MAC address.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct NicPatch {
+pub struct DesiredNic {
     /// Network name or ID.
     pub network: Ref,
     /// Unicast MAC address. Without it, the entry stands for the first remaining NIC on the same
@@ -138,7 +131,6 @@ pub struct NicPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<Vec<String>>,
 } ..patch {}
-released DesiredNic in nic;
 }
 
 /// One difference between a VM and its desired configuration.

@@ -23,10 +23,26 @@ pub struct CdromSpec {
 
 crate::disk_table! {
 /// Configuration of a virtual disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct DiskDefinition ..device
-released DiskSpec in disk;
+pub struct DiskSpec ..device
+}
+
+impl DiskSpec {
+    /// A writable disk with default settings.
+    pub fn new(volume: Ref) -> Self {
+        crate::disk_table!(Self {
+            volume,
+            read_only: false,
+            limits: RateLimits::default(),
+            bus: None,
+            scsi_address: None,
+            queues: None,
+            on_error: OnDiskError::default(),
+            physical_sector_size: None,
+            ..
+        })
+    }
 }
 
 /// Virtual disk controller type.
@@ -144,33 +160,35 @@ pub struct DiskUpdate {
 
 crate::nic_table! {
 /// Request to update a NIC. Omitted fields are unchanged.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = NicUpdate))]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct NicChange {
+pub struct NicUpdate {
     /// Replaces all rate limits; `{}` removes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<NicLimits>,
 } ..changes {}
 }
 
-/// Request to update a NIC's limits. Later settings are only in [`NicChange`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NicUpdate {
-    /// Replaces all rate limits; `{}` removes them.
-    pub limits: NicLimits,
-}
-
-crate::schema::shared!(NicUpdate, NicChange);
-
 crate::nic_table! {
 /// Configuration of a virtual NIC.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct NicDefinition ..device
-released NicSpec in nic;
+pub struct NicSpec ..device
+}
+
+impl NicSpec {
+    /// A NIC with a generated MAC address and default settings.
+    pub fn new(network: Ref) -> Self {
+        crate::nic_table!(Self {
+            network,
+            mac: None,
+            limits: NicLimits::default(),
+            model: None,
+            queues: None,
+            security: None,
+            ..
+        })
+    }
 }
 
 crate::disk_table! {

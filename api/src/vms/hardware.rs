@@ -33,11 +33,14 @@ pub enum MachineType {
     /// The hardware of version 0.6.0.
     #[serde(rename = "q35-lqx-4")]
     Q35Lqx4,
+    /// The hardware of version 0.7.0.
+    #[serde(rename = "q35-lqx-5")]
+    Q35Lqx5,
 }
 
 impl MachineType {
     /// The type of new VMs once all hosts support it.
-    pub const LATEST: Self = Self::Q35Lqx4;
+    pub const LATEST: Self = Self::Q35Lqx5;
 
     /// The latest type that a cluster at `level` has.
     pub fn latest_at(level: u32) -> Self {
@@ -45,7 +48,8 @@ impl MachineType {
             ..=3 => Self::Q35Lqx1,
             4 | 5 => Self::Q35Lqx2,
             6 => Self::Q35Lqx3,
-            7.. => Self::Q35Lqx4,
+            7 => Self::Q35Lqx4,
+            8.. => Self::Q35Lqx5,
         }
     }
 
@@ -56,21 +60,30 @@ impl MachineType {
             Self::Q35Lqx2 => "q35-lqx-2",
             Self::Q35Lqx3 => "q35-lqx-3",
             Self::Q35Lqx4 => "q35-lqx-4",
+            Self::Q35Lqx5 => "q35-lqx-5",
         }
     }
 }
 
 /// No machine type has this name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the machine type must be q35-lqx-1, q35-lqx-2, q35-lqx-3 or q35-lqx-4")]
+#[error("the machine type must be q35-lqx-1, q35-lqx-2, q35-lqx-3, q35-lqx-4 or q35-lqx-5")]
 pub struct UnknownMachineType;
 
 impl FromStr for MachineType {
     type Err = UnknownMachineType;
 
     fn from_str(text: &str) -> Result<Self, UnknownMachineType> {
-        let mut all = [Self::Q35Lqx1, Self::Q35Lqx2, Self::Q35Lqx3, Self::Q35Lqx4].into_iter();
-        all.find(|it| it.as_str() == text).ok_or(UnknownMachineType)
+        let all = [
+            Self::Q35Lqx1,
+            Self::Q35Lqx2,
+            Self::Q35Lqx3,
+            Self::Q35Lqx4,
+            Self::Q35Lqx5,
+        ];
+        all.into_iter()
+            .find(|it| it.as_str() == text)
+            .ok_or(UnknownMachineType)
     }
 }
 

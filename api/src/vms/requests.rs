@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    BootSpec, CdromSpec, CpuModel, DiskDefinition, DiskSpec, Firmware, MachineType, NicDefinition,
-    NicSpec, OnCrash, OnPanic, Os, Watchdog, is_default,
+    BootSpec, CdromSpec, CpuModel, DiskSpec, Firmware, MachineType, NicSpec, OnCrash, OnPanic, Os,
+    Watchdog, is_default,
 };
 use crate::affinity::Affinity;
 use crate::backing::Backing;
@@ -23,21 +23,20 @@ use crate::users::Secret;
 
 crate::vm_table! {
 /// The definition of a VM, and the request to create one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmDefinition ..definition {
+pub struct VmCreate ..definition {
     /// Sets `rtc_offset_seconds` to the present offset of a time zone, such as `Europe/Berlin` or
     /// `+01:00`. Windows expects its own zone, and applies daylight saving time itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
 }
-released VmCreate in create where DiskSpec for DiskDefinition, NicSpec for NicDefinition;
 }
 
 impl VmCreate {
     /// One vCPU, no disk, no NIC, everything else as if not asked for.
     pub fn new(name: Name, memory: Mib, boot: BootSpec) -> Self {
-        crate::vm_settings!(Self {
+        crate::vm_table!(Self {
             name,
             memory,
             vcpus: 1,
@@ -83,9 +82,9 @@ crate::vm_table! {
 /// value. The VM must be stopped, except to change `name`, `autostart`, the `on_*` policies, the
 /// watchdog's action, `restart_priority`, `start_after`, `affinity` and fields described as
 /// changeable at any time.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct VmPatch {
+pub struct VmUpdate {
     /// Expected revision. The request fails with `revision_conflict` if the VM has changed.
     #[serde(default)]
     pub revision: Option<u64>,
@@ -103,10 +102,10 @@ pub struct VmPatch {
     pub boot: Option<BootSpec>,
     /// Replaces all disks.
     #[serde(default)]
-    pub disks: Option<Vec<DiskDefinition>>,
+    pub disks: Option<Vec<DiskSpec>>,
     /// Replaces all NICs.
     #[serde(default)]
-    pub nics: Option<Vec<NicDefinition>>,
+    pub nics: Option<Vec<NicSpec>>,
     /// Action after a crash.
     #[serde(default)]
     pub on_crash: Option<OnCrash>,
@@ -194,7 +193,6 @@ pub struct VmPatch {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clear: Vec<VmSetting>,
 }
-released VmUpdate in update where DiskSpec for DiskDefinition, NicSpec for NicDefinition;
 }
 
 /// An optional setting that an update can reset to its default.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     HOTPLUG_SLOTS_MAX, QUEUES_MAX, RTC_OFFSET_MAX_SECONDS, SLOT_NUMBERS, Setting, VM_SETTINGS,
-    VmCreate, VmDefinition, VmPatch, VmUpdate,
+    VmCreate, VmUpdate,
 };
 use crate::names::Name;
 use crate::{ApiError, ErrorCode};
@@ -18,17 +18,10 @@ pub const NOTES_LEN_MAX: usize = 4096;
 /// Maximum number of tags on a VM.
 pub const TAGS_MAX: usize = 32;
 
-/// Expands the plain settings that `VmCreate` and `VmUpdate` have, in the forms of
-/// [`vm_table!`](crate::vm_table).
-#[macro_export]
-macro_rules! vm_settings {
-    ($($input:tt)*) => { $crate::vm_table! { released $($input)* } };
-}
-
-impl VmDefinition {
+impl VmCreate {
     /// Validates the settings that do not depend on the cluster.
     pub fn check_settings(&self) -> Result<(), ApiError> {
-        let mut patch = VmPatch {
+        let mut patch = VmUpdate {
             migration_downtime_ms: self.migration_downtime_ms,
             notes: Some(self.notes.clone()),
             tags: Some(self.tags.clone()),
@@ -37,7 +30,7 @@ impl VmDefinition {
             hotplug_slots: self.hotplug_slots,
             io_threads: self.io_threads,
             memory_guarantee_percent: self.memory_guarantee_percent,
-            ..VmPatch::default()
+            ..VmUpdate::default()
         };
         macro_rules! include {
             ($name:ident) => {
@@ -49,7 +42,7 @@ impl VmDefinition {
     }
 }
 
-impl VmPatch {
+impl VmUpdate {
     /// Validates the changes that do not depend on the cluster.
     pub fn check_settings(&self) -> Result<(), ApiError> {
         // These refusals are released decisions, so the rows' bounds cannot replace them.
@@ -68,31 +61,6 @@ impl VmPatch {
         }
         crate::vm_table!(added check);
         Ok(())
-    }
-}
-
-impl VmCreate {
-    /// Validates the plain settings.
-    pub fn check_settings(&self) -> Result<(), ApiError> {
-        VmDefinition::from(self.clone()).check_settings()
-    }
-}
-
-impl VmUpdate {
-    /// Validates the plain settings that this update changes.
-    pub fn check_settings(&self) -> Result<(), ApiError> {
-        VmPatch::from(self.clone()).check_settings()
-    }
-
-    /// Returns an update with only the plain settings that are changeable at any time.
-    pub fn live_settings(&self) -> Self {
-        Self {
-            migration_downtime_ms: self.migration_downtime_ms,
-            notes: self.notes.clone(),
-            tags: self.tags.clone(),
-            memory_guarantee_percent: self.memory_guarantee_percent,
-            ..Self::default()
-        }
     }
 }
 

@@ -11,6 +11,8 @@ use crate::commands::tree;
 use crate::config::Config;
 
 const RELEASED: &str = include_str!("../../../compat/b61f664f/lqx-commands.txt");
+/// Each has its upgrade step in the changelog.
+const REMOVED: [&str; 1] = ["lqx cluster update: --client-driven "];
 
 /// The spellings of an option, or the position and meaning of a positional argument.
 fn spellings(arg: &Arg) -> Vec<String> {
@@ -84,7 +86,8 @@ fn broken(mut root: Command, recorded: &str) -> Vec<&str> {
             .find(|arg| spellings(arg).contains(&spelling))?;
         Some(words.all(|property| properties(arg).contains(&property)))
     };
-    let lines = recorded.lines().filter(|line| !line.starts_with('#'));
+    let is_removed = |line: &str| REMOVED.iter().any(|it| line.starts_with(it));
+    let lines = (recorded.lines()).filter(|line| !line.starts_with('#') && !is_removed(line));
     lines.filter(|line| holds(line) != Some(true)).collect()
 }
 

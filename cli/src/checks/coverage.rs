@@ -5,7 +5,7 @@ use std::path::Path;
 
 const NO_USERS_YET: &str = "used by the host's console before any user can log in";
 const LISTED: &str = "for scripts; the list command shows every field";
-const IN_THE_VM: &str = "the command reads the VM, which also works with older hosts";
+const IN_THE_VM: &str = "the command reads the VM, which includes its snapshots";
 const FOR_MENUS: &str = "disables dashboard controls; a command prints the same reason on failure";
 
 const WITHOUT_COMMAND: &[(&str, &str)] = &[

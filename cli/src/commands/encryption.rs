@@ -9,7 +9,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 
 use crate::download;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, joined, note, time};
 use crate::text::read_file;
@@ -97,8 +97,7 @@ impl Policy {
 }
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
-    let before = if_supported(client.encryption_get().await)?;
-    let before = before.ok_or_else(|| Failure::unsupported("volume encryption"))?;
+    let before = client.encryption_get().await?;
     let status = match command {
         Command::Status => before,
         Command::Init { .. } if before.current_key.is_some() => {

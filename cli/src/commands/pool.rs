@@ -217,8 +217,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .joined("Limits", limits::show("", &pool.limits))
                 .add("Created", time(pool.created_at))
                 .joined("Unsupported", pool.unsupported.iter().map(word));
-            let capacities = crate::failure::if_supported(client.capacity_list().await)?;
-            let mut capacities = capacities.into_iter().flat_map(|list| list.items);
+            let mut capacities = client.capacity_list().await?.items.into_iter();
             if let Some(storage) = capacities.find(|it| it.pool == Some(pool.id)) {
                 super::space::describe(&mut details, &storage);
             } else if let Some(status) = pool.status.as_ref().filter(|_| pool.replication.is_some())

@@ -12,7 +12,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::config::{Appliance, Config, Profile, fingerprint};
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::terminal::{self, ONE_TIME_CODE, PASSWORD};
 
@@ -142,8 +142,7 @@ pub(super) fn one_time_code(from_stdin: bool) -> Result<Secret, Failure> {
 }
 
 async fn protocol_of(client: &Client, name: &Name) -> Result<ProviderProtocol, Failure> {
-    let providers = if_supported(client.sign_in_provider_list().await)?;
-    let providers = providers.ok_or_else(|| Failure::unsupported("single sign-on"))?;
+    let providers = client.sign_in_provider_list().await?;
     let provider = providers.items.iter().find(|it| it.name == *name);
     let provider = provider.ok_or_else(|| Failure::not_found("identity provider", name))?;
     Ok(provider.protocol)
@@ -159,8 +158,7 @@ async fn code_flow(
         Ok(address) => format!("https://[{address}]"),
         Err(_) => format!("https://{address}"),
     };
-    let started = if_supported(client.oidc_terminal_start(provider, &request).await)?;
-    let started = started.ok_or_else(|| Failure::unsupported("--browser"))?;
+    let started = client.oidc_terminal_start(provider, &request).await?;
     note(&format!(
         "open {} and paste the code that appears",
         started.url
@@ -168,7 +166,8 @@ async fn code_flow(
     let code = terminal::pasted("Code")?;
     let request = started.with_code(Secret(code.trim().to_owned()));
     let status = client.oidc_terminal_finish(provider, &request).await?;
-    (status.user.zip(status.session)).ok_or_else(|| Failure::unsupported("--browser"))
+    let incomplete = || Failure::Ended("the sign-in did not create a session".to_owned());
+    status.user.zip(status.session).ok_or_else(incomplete)
 }
 
 async fn device_flow(client: &Client, provider: &Name) -> Result<(Name, TokenCreated), Failure> {

@@ -99,7 +99,6 @@ pub(super) fn describe(details: &mut Details, storage: &StorageCapacity) {
         .each("Overcommit limit", percent(storage));
 }
 
-/// Older hosts do not send `used_bytes`.
 fn used(storage: &StorageCapacity) -> String {
     bytes(storage.total_bytes.saturating_sub(storage.free_bytes))
 }

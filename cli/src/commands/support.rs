@@ -9,7 +9,7 @@ use api::units::Millis;
 use clap::Args;
 use serde_json::json;
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, note, time};
 use crate::{download, size};
 
@@ -32,8 +32,7 @@ pub(super) async fn run(
     };
     let file = options.file.unwrap_or_else(|| dated().into());
     download::check_new(&file)?;
-    let bundle = if_supported(client.support_bundle_get().await)?;
-    let bundle = bundle.ok_or_else(|| Failure::unsupported("support bundles"))?;
+    let bundle = client.support_bundle_get().await?;
     let bytes = download::save(bundle, &file).await?;
     let missing = missing(&file).map_err(Failure::reading(&file))?;
     let missing: Vec<_> = missing.lines().collect();

@@ -3,9 +3,7 @@
 use std::path::PathBuf;
 
 use api::client::Client;
-use api::syslog::{
-    Syslog, SyslogContent, SyslogFraming, SyslogRequest, SyslogSettings, SyslogTransport,
-};
+use api::syslog::{Syslog, SyslogContent, SyslogFraming, SyslogSettings, SyslogTransport};
 use clap::Subcommand;
 use serde_json::json;
 
@@ -65,15 +63,15 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             content,
             framing,
         } => {
-            let mut request = SyslogRequest::from(SyslogSettings {
+            let request = SyslogSettings {
                 server,
                 port,
                 transport: transport.into(),
                 ca_certificate: ca.as_deref().map(read_pem).transpose()?,
                 content: content.into(),
-            });
-            request.framing = framing.map(Into::into);
-            let settings = client.syslog_set_with(&request).await?;
+                framing: framing.map(Into::into),
+            };
+            let settings = client.syslog_set(&request).await?;
             let text = "syslog server set; check the delivery with `lqx syslog show`";
             output.object(&settings, text)
         }

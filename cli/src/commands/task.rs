@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
-use api::cluster_update::ClusterUpdatePhase;
 use api::endpoints::{self, LIMIT_MAX};
 use api::ids::TaskId;
 use api::tasks::{Task, TaskKind, TaskPhase};
@@ -67,7 +66,6 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 None => client.task_list(limit).await?.items,
             };
             let names = Names::load(client, output, kinds_of(&tasks)).await?;
-            let paused = paused_update(client, &tasks).await;
             let headers = [
                 "id",
                 "operation",
@@ -87,7 +85,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 vec![
                     task.id.to_string(),
                     title(task),
-                    state(task, paused),
+                    state(task),
                     format!("{} %", task.progress.0),
                     object(task, &names),
                     host(task).unwrap_or_default().to_owned(),
@@ -100,7 +98,6 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Show { task } => {
             let task = client.task_get(task, None).await?;
             let names = Names::load(client, output, kinds_of(std::slice::from_ref(&task))).await?;
-            let paused = paused_update(client, std::slice::from_ref(&task)).await;
             let mut details = Details::default();
             details
                 .add("ID", task.id)
@@ -109,7 +106,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .each("Host", host(&task))
                 .each("User", &task.user)
                 .each("Parent", task.parent)
-                .add("State", state(&task, paused))
+                .add("State", state(&task))
                 .add("Progress", format!("{} %", task.progress.0))
                 .add("Started", time(task.created_at))
                 .each("Finished", task.ended_at.map(time));
@@ -174,27 +171,18 @@ fn title(task: &Task) -> String {
 }
 
 fn summary(task: &Task, names: &Names) -> String {
-    let (title, object, state) = (title(task), object(task, names), state(task, None));
+    let (title, object, state) = (title(task), object(task, names), state(task));
     format!(
         "{}  {title} {object}: {state}, {} %",
         task.id, task.progress.0
     )
 }
 
-/// The task of a paused cluster update, which hosts on 0.4.0 do not mark.
-async fn paused_update(client: &Client, tasks: &[Task]) -> Option<TaskId> {
-    let is_update =
-        |it: &&Task| it.kind == TaskKind::ClusterUpdate && it.phase == TaskPhase::Running;
-    let id = tasks.iter().find(is_update)?.id;
-    let update = client.cluster_update_get().await.ok()?;
-    (update.task == Some(id) && update.phase == ClusterUpdatePhase::Paused).then_some(id)
-}
-
-fn state(task: &Task, paused: Option<TaskId>) -> String {
+fn state(task: &Task) -> String {
     match task.cancelling {
         true => "cancelling".to_owned(),
         false if task.cancelled => "cancelled".to_owned(),
-        false if task.paused || paused == Some(task.id) => "paused".to_owned(),
+        false if task.paused => "paused".to_owned(),
         false => word(&task.phase),
     }
 }

@@ -157,7 +157,7 @@ pub(super) async fn run(
             let own = tokens.iter().find(|it| it.current).map(|it| it.id);
             let id = match token {
                 Some(token) => id_of(client, &token).await?,
-                None => own.ok_or_else(|| Failure::unsupported("token rotation"))?,
+                None => own.ok_or_else(|| Failure::Ended("name the token to rotate".to_owned()))?,
             };
             let rotated = client.token_rotate(id).await?;
             if own == Some(id) {

@@ -57,7 +57,7 @@ Examples:
 
 choices!(BodyFormat => WebhookFormat { Json, Slack, Teams, });
 
-/// Without a name, the commands use the routes that older hosts also have.
+/// Without a name, the commands use the routes of the default webhook.
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     let webhook = match command {
         Command::List => {

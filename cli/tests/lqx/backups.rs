@@ -229,6 +229,7 @@ fn a_lost_target_and_a_damaged_chunk_raise_alerts_and_harm_no_vm() {
     assert!(fs::read(volume_file(&lab, "web")).unwrap() == disk);
     assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
     assert_eq!(alerts(&lab), ["backup_damaged"]);
+    assert_eq!(lab.json("alerts list")[0]["object_kind"], "backup");
     lab.prints(1, &format!("backup verify {backup}"), "damaged");
 
     // The next backup must not reuse the damaged chunk.

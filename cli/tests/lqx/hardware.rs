@@ -51,7 +51,7 @@ fn a_new_vm_has_the_latest_machine_and_each_change_can_be_undone() {
     let vm = lab.json(&format!("vm show {name}"));
     assert_eq!(
         json!([vm["machine"], vm["usb_tablet"], vm["rtc_offset_seconds"]]),
-        json!(["q35-lqx-4", true, 9 * 3600])
+        json!(["q35-lqx-5", true, 9 * 3600])
     );
     lab.ok(&format!(
         "vm set {name} --slot-number nic0=192 --time-zone -03:30"
@@ -71,7 +71,7 @@ fn a_new_vm_has_the_latest_machine_and_each_change_can_be_undone() {
     }
 
     lab.ok("vm create old --machine q35-lqx-1 --os bsd_legacy --memory 64M --disk-size 8M --network lan --start");
-    lab.prints(0, "vm upgrade-machine old", "q35-lqx-4 at its next boot");
+    lab.prints(0, "vm upgrade-machine old", "q35-lqx-5 at its next boot");
     lab.prints(
         1,
         "vm disk set-bus old old-disk0 virtio",
@@ -83,7 +83,7 @@ fn a_new_vm_has_the_latest_machine_and_each_change_can_be_undone() {
         json!(["q35-lqx-1", "sata", "e1000e"])
     );
     lab.ok("vm reboot old");
-    assert_eq!(lab.json("vm show old")["machine"], "q35-lqx-4");
+    assert_eq!(lab.json("vm show old")["machine"], "q35-lqx-5");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
         ])
     };
     let expected = json!([
-        "q35-lqx-4", [["pvscsi", 0], ["pvscsi", 1]], "vmxnet3",
+        "q35-lqx-5", [["pvscsi", 0], ["pvscsi", 1]], "vmxnet3",
         {"nic0": 192, "nic1": 161, "pvscsi0": 160},
     ]);
     let web = lab.json("vm import linux.ova web --network lan --memory 64M --firmware bios");

@@ -24,7 +24,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Waits until `lqx cluster update` leaves the update to the cluster.
+    /// Waits until the cluster accepts an update.
     pub fn wait_for_cluster_updates(&self) {
         assert!(eventually(
             || self.json("cluster update --status")["available"] == true

@@ -83,12 +83,10 @@ fn the_plan_comes_first_and_a_blocked_vm_stops_the_update() {
     lab.ok("vm create pinned --host dev-2 --disk-size 8M --network lab --start");
     lab.prints(1, "host maintenance on dev-2 --dry-run", "pinned  blocked");
     lab.wait_for_cluster_updates();
-    for driver in ["", " --client-driven"] {
-        let update = |flags: &str| format!("cluster update update.efi {flags}{driver}");
-        lab.prints(1, &update("--dry-run"), "dev-2, dev-3, dev-1");
-        lab.prints(0, &update("--dry-run --restart-vms"), "web     live");
-        lab.prints(1, &update("--timeout 1"), "--restart-vms");
-    }
+    let update = |flags: &str| format!("cluster update update.efi {flags}");
+    lab.prints(1, &update("--dry-run"), "dev-2, dev-3, dev-1");
+    lab.prints(0, &update("--dry-run --restart-vms"), "web     live");
+    lab.prints(1, &update("--timeout 1"), "--restart-vms");
     assert!(in_maintenance(&lab).is_empty());
     assert_eq!(lab.names("vm list --host dev-2"), ["pinned", "web"]);
 
@@ -104,21 +102,20 @@ fn a_rolling_update_resumes_survives_a_daemon_restart_and_reboots_no_guest() {
     let mut lab = lab_with_vm();
     // The administrator's own maintenance mode must outlast the update.
     lab.ok("host maintenance on dev-1");
+    lab.wait_for_cluster_updates();
     hold_migrations(&lab, true);
-    lab.spawn("cluster update update.efi --client-driven")
+    lab.spawn("cluster update update.efi --reboot")
         .wait_for("dev-2: evacuating");
     assert_eq!(in_maintenance(&lab), ["dev-1", "dev-2"]);
 
-    // The journal selects the same driver again.
     let mut update = lab.spawn("cluster update update.efi");
     update.wait_for("dev-2: evacuating");
     lab.cluster.hosts[0].stop();
-    update.wait_for("retrying");
     lab.runtime
         .block_on(lab.cluster.hosts[0].restart())
         .unwrap();
     hold_migrations(&lab, false);
-    assert!(update.exits(0).contains("dev-2: resuming"));
+    assert!(update.exits(0).contains("following the update in progress"));
 
     assert!(eventually(|| hosts(&lab, |host| host["version"]
         == "9.0.0")
@@ -155,11 +152,6 @@ fn the_cluster_continues_an_update_without_the_command() {
     lab.spawn("cluster update update.efi --reboot")
         .wait_for("dev-2: evacuating");
     lab.prints(0, "cluster update --pause", "paused");
-    lab.prints(
-        1,
-        "cluster update update.efi --client-driven",
-        "in progress",
-    );
     hold_migrations(&lab, false);
     assert!(eventually(|| lab.json("cluster update --status")["hosts"]
         [0]["phase"]
@@ -177,6 +169,8 @@ fn the_cluster_continues_an_update_without_the_command() {
         "dev-2, dev-3, dev-1",
     );
 
+    lab.prints(1, "cluster update other.efi", "in progress");
+
     let mut update = lab.spawn("cluster update update.efi");
     update.wait_for("the update is paused");
     lab.ok("cluster update --resume");
@@ -184,6 +178,19 @@ fn the_cluster_continues_an_update_without_the_command() {
     assert!(in_maintenance(&lab).is_empty());
     assert!(lab.json("vm show web")["last_exit"].is_null());
     lab.prints(0, "cluster update --discard", "no system image");
+}
+
+#[test]
+fn a_host_older_than_0_6_0_stops_the_update_before_the_upload() {
+    let lab = lab_with_vm();
+    fs::write(lab.file("old.efi"), "simulated version 0.5.0").unwrap();
+    lab.ok("host update dev-3 old.efi");
+    lab.ok("host reboot dev-3");
+    assert!(eventually(
+        || lab.json("host show dev-3")["version"] == "0.5.0"
+    ));
+    lab.prints(1, "cluster update update.efi", "host dev-3 runs 0.5.0");
+    assert_eq!(lab.json("cluster update --status")["phase"], "idle");
 }
 
 #[test]

@@ -153,15 +153,6 @@ fn a_host_that_the_pool_needs_stops_only_by_force() {
 
 #[test]
 fn a_rolling_update_waits_for_missing_copies() {
-    update_with_missing_copies("cluster update update.efi");
-}
-
-#[test]
-fn a_client_driven_update_waits_for_missing_copies() {
-    update_with_missing_copies("cluster update update.efi --client-driven");
-}
-
-fn update_with_missing_copies(command: &str) {
     let mut lab = lab_with_pool();
     lab.wait_for_cluster_updates();
     std::fs::write(lab.file("update.efi"), "simulated version 9.0.0").unwrap();
@@ -171,7 +162,7 @@ fn update_with_missing_copies(command: &str) {
         || lab.json("host show dev-3")["phase"] == "silent"
     ));
 
-    let mut update = lab.spawn(command);
+    let mut update = lab.spawn("cluster update update.efi");
     update.wait_for("pool fast is already missing copies");
     update.wait_for("dev-2: waiting until pool fast has three copies");
     assert!(lab.json("host show dev-2")["maintenance"].is_null());

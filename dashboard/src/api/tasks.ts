@@ -6,7 +6,9 @@ const RETRY_MS = 2000;
 
 export function taskError(task: Task) {
   const { phase } = task;
-  return typeof phase === "object" ? new RequestError(phase.failed.error, task) : undefined;
+  return typeof phase === "object" && "failed" in phase
+    ? new RequestError(phase.failed.error, task)
+    : undefined;
 }
 
 type Observer = (task: Task) => void;

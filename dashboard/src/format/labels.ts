@@ -73,7 +73,8 @@ export const MACHINE_LABELS: Record<MachineType, string> = {
   "q35-lqx-1": "q35-lqx-1",
   "q35-lqx-2": "q35-lqx-2",
   "q35-lqx-3": "q35-lqx-3",
-  "q35-lqx-4": "q35-lqx-4 (latest)",
+  "q35-lqx-4": "q35-lqx-4",
+  "q35-lqx-5": "q35-lqx-5 (latest)",
 };
 export const BOND_LABELS: Record<BondMode, string> = {
   active_backup: "Active-backup",

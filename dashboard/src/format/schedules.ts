@@ -2,6 +2,7 @@
 
 import type { BackupRetention, BackupScheduleSpec, Weekday } from "~/api/generated/schema";
 import { humanize, plural } from "./text";
+import { variantName } from "./variants";
 
 export const WEEKDAYS: Weekday[] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
@@ -16,6 +17,7 @@ export function describeTiming(
     const { minutes } = timing.interval;
     return `Every ${minutes % 60 ? plural(minutes, "minute") : plural(minutes / 60, "hour")}`;
   }
+  if (!("daily" in timing)) return variantName(timing);
   const { hour, minute, weekdays = [] } = timing.daily;
   const distance = formatClock(Math.floor(Math.abs(offset) / 60), Math.abs(offset) % 60);
   const zone = time_zone ?? (offset === 0 ? "UTC" : `UTC${offset < 0 ? "-" : "+"}${distance}`);

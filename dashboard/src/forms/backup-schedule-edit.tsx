@@ -45,11 +45,10 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     ...settings,
     vms,
     tags,
-    // Hosts of older versions do not know these two settings.
     scope: scope.all || scope.projects.length > 0 || schedule?.scope ? scope : undefined,
     boot_test_seconds: values.boot_test ? values.boot_test_seconds : undefined,
     timing: timing.value,
-    // UTC is the default, which hosts of older versions also support.
+    // UTC is the default.
     time_zone: zone === "" || (zone === "UTC" && spec?.time_zone !== zone) ? undefined : zone,
     utc_offset_minutes: zone ? 0 : offset,
     retention: retention.value,

@@ -21,7 +21,7 @@ export function HostUpdateForm({ host }: { host: Host }) {
     const upload = uploadFile("host_update", { host: host.id }, file, { onProgress: setProgress });
     const { next } = await whilePageIsOpen(upload).finally(() => setProgress(undefined));
     const boot = await api("host_boot_get", { host: host.id }).catch(() => undefined);
-    // A host with version 0.1.0 has no boot status, and can only reboot.
+    // Without the boot status, the staged update can still start with a reboot.
     const live = boot?.staged && boot.platform && !boot.reboot_reason;
     openDialog(
       <InfoDialog

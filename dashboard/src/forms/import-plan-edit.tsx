@@ -15,7 +15,7 @@ export function ImportOptionsForm({ plan }: { plan: ImportPlan }) {
       title={`Options of ${plan.name}`}
       onSubmit={() => api("import_plan_update", { plan: plan.id, body })}
     >
-      <CutoverFields mode={plan.warm ? "warm" : plan.mode} values={values} set={set} />
+      <CutoverFields mode={plan.mode} values={values} set={set} />
     </FormDialog>
   );
 }

@@ -66,8 +66,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
   const { vmware_tools, ...fields } = values;
   const body: VmImport = {
     ...fields,
-    // Older hosts refuse these fields, so their defaults are omitted.
-    no_vmware_tools: !vmware_tools || undefined,
+    no_vmware_tools: !vmware_tools,
     anti_spoofing: values.anti_spoofing ? undefined : false,
     bus: values.bus || null,
     nic_model: values.nic_model || null,

@@ -35,26 +35,20 @@ export function VerificationPage() {
             run={() => track("Cancel verification", api("task_cancel", { task: last.task }))}
           />
         ) : (
-          status.data?.available && (
-            <ActionButton
-              label="Verify cluster"
-              operation="verification_start"
-              dialog={<ClusterVerifyForm />}
-            />
-          )
+          <ActionButton
+            label="Verify cluster"
+            operation="verification_start"
+            dialog={<ClusterVerifyForm />}
+          />
         )
       }
     >
       <QueryView query={status}>
-        {({ available }) =>
+        {() =>
           last ? (
             <Report run={last} />
-          ) : available ? (
-            <EmptyLine>This cluster has no verification report yet.</EmptyLine>
           ) : (
-            <Notice tone="info" title="Some hosts run an older version">
-              Until all hosts are updated, use <code>lqx cluster verify</code>.
-            </Notice>
+            <EmptyLine>This cluster has no verification report yet.</EmptyLine>
           )
         }
       </QueryView>

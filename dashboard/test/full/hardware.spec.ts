@@ -33,11 +33,11 @@ test("the bus, NIC model, machine type and clock are changed", async ({ page, ui
   await ui.button("Edit", ui.card("Platform")).click();
   await page.getByRole("checkbox", { name: "Nested virtualization" }).check();
   await ui.submit("Save", {
-    "Machine type": "q35-lqx-4 (latest)",
+    "Machine type": "q35-lqx-5 (latest)",
     "Clock time zone": "Asia/Tokyo",
     "Hot-plug slots": "8",
   });
-  await expect(ui.card("Platform")).toContainText(/q35-lqx-4.*UTC\+09:00/);
+  await expect(ui.card("Platform")).toContainText(/q35-lqx-5.*UTC\+09:00/);
   expect(await api.vm("moved")).toMatchObject({
     nested_virtualization: true,
     hotplug_slots: 8,

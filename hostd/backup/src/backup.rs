@@ -133,7 +133,7 @@ impl Repository {
             progress,
             sound,
             packer: Packer::new(self, &lock, progress),
-            deltas: DeltaSender::negotiate(self)?,
+            deltas: DeltaSender::new(self),
             added: Mutex::default(),
             parent: None,
             stats: BackupStats {

@@ -2,7 +2,6 @@
 //! packs it, so deltas never reach a repository.
 //!
 //! ```text
-//!   GET deltas                                   refused by 0.4.0, which gets whole chunks
 //!   PUT hashes   [Base]                          ─►  the block hashes of each base
 //!   PUT deltas   [Delta] \n zstd(their blocks)   ─►  the index entry of the new pack, or null
 //! ```
@@ -65,25 +64,12 @@ struct Chunk {
 
 impl<'a> DeltaSender<'a> {
     /// `None` unless the repository is at another site that accepts deltas.
-    pub(crate) fn negotiate(repository: &'a Repository) -> Result<Option<Self>> {
-        let Some(remote) = repository.store.as_remote() else {
-            return Ok(None);
-        };
-        match remote.get(Resource::Deltas, LIST_BYTES_MAX) {
-            Ok(_) => Ok(Some(Self {
-                repository,
-                remote,
-                batch: Mutex::default(),
-            })),
-            Err(Error::Denied(cause)) => {
-                tracing::info!(
-                    cause,
-                    "the other site accepts no deltas; sending whole chunks"
-                );
-                Ok(None)
-            }
-            Err(other) => Err(other),
-        }
+    pub(crate) fn new(repository: &'a Repository) -> Option<Self> {
+        Some(Self {
+            repository,
+            remote: repository.store.as_remote()?,
+            batch: Mutex::default(),
+        })
     }
 
     pub(crate) fn add(

@@ -11,7 +11,6 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::ids::HostId;
-use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hostd_state::State;
@@ -22,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 use super::forward::Proposer;
 use super::types::Membership;
 use super::wire;
-use crate::peers::PeerError;
 
 /// Looks again and again until told to end.
 pub(super) async fn run(
@@ -80,8 +78,6 @@ async fn hears_nobody(proposer: &Proposer, host: HostId) -> bool {
     let asking = proposer.peers.call(host, wire::LED, Bytes::new());
     match tokio::time::timeout(proposer.silence_max, asking).await {
         Ok(Ok(reply)) => serde_json::from_slice::<bool>(&reply).is_ok_and(|led| !led),
-        // An older version does not know the question, and has no objection.
-        Ok(Err(PeerError::Refused { status, .. })) => status == StatusCode::NOT_FOUND,
         _ => false,
     }
 }

@@ -45,7 +45,7 @@ impl Clocks {
     pub(super) fn correction(&self, own: Millis) -> Option<Millis> {
         let mut times: Vec<_> = lock(&self.0).values().map(advanced).collect();
         times.push(own);
-        times.retain(|it| *it >= hostd_state::clock::EARLIEST);
+        times.retain(|it| *it >= hostd_state::records::clock::EARLIEST);
         times.sort_unstable();
         let upper = *times.get(times.len() / 2)?;
         let median = own.clamp(times[(times.len() - 1) / 2], upper);

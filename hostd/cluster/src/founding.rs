@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use api::ids::HostId;
-use hostd_state::{State, snapshot};
+use hostd_state::State;
+use hostd_state::apply::snapshot;
 use openraft::CommittedLeaderId;
 
 use super::log::Log;

@@ -2,8 +2,7 @@
 //!
 //! openraft sends a member nothing else while entries are in flight, and a follower's Raft task
 //! handles no message while it flushes its log. So the leader sends an AppendEntries request that
-//! has only its vote, and the follower answers from the vote in its log. A host of an older version
-//! passes the request to Raft, which gives the same answer.
+//! has only its vote, and the follower answers from the vote in its log.
 //!
 //! A stalled disk stops heartbeats on either side, so that such a host is still replaced.
 

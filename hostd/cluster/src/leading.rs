@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use api::ids::HostId;
-use hostd_state::hosts::suspensions::SuspensionChange;
+use hostd_state::transitions::hosts::suspensions::SuspensionChange;
 use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use openraft::ServerState;

@@ -1,4 +1,4 @@
-//! What each host understands, and when the leader has the cluster's level raised (`hostd_state::level`).
+//! What each host understands, and when the leader has the cluster's level raised (`hostd_state::apply::level`).
 //!
 //! Every host says it when it asks for its lease. One that was updated says so only once its version stays: until then the boot loader may go back
 //! to the older one, which could not read a log in which something new is used.
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
     use api::units::Millis;
     use hostd_state::Meta;
-    use hostd_state::hosts::Peer;
+    use hostd_state::records::hosts::Peer;
     use uuid::Uuid;
 
     use super::super::tests::lab::admission;

@@ -67,7 +67,7 @@ use api::hosts::Voting;
 use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use axum::Router;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, Outcome, Refused, State};
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
@@ -102,7 +102,7 @@ pub struct ClusterConfig {
     pub election_min: Duration,
     /// And at most this long.
     pub election_max: Duration,
-    /// What this host understands: `hostd_state::level::LEVEL`, or less in tests.
+    /// What this host understands: `hostd_state::apply::level::LEVEL`, or less in tests.
     pub level: u32,
     /// How long a host's lease is: for so long its VMs that could be started elsewhere run on without word from a leader. The same on all
     /// hosts of a cluster, and several times an election.

@@ -17,7 +17,7 @@ pub(super) fn news(
     silent_after: Duration,
 ) -> Vec<Command> {
     let now = Instant::now();
-    let news = |host: &hostd_state::hosts::HostRecord| {
+    let news = |host: &hostd_state::records::hosts::HostRecord| {
         host.peer.as_ref()?;
         let answered = match host.id == me {
             true => Some(now),

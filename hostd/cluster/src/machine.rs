@@ -7,10 +7,11 @@ use std::io::Cursor;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use api::events::Noun;
-use hostd_state::backups::{BackupChange, JobReport, JobResult};
-use hostd_state::level::LEVEL;
-use hostd_state::vms::migration::MigrationReport;
-use hostd_state::{Change, Command, Feature, State, snapshot};
+use hostd_state::apply::level::LEVEL;
+use hostd_state::apply::snapshot;
+use hostd_state::jobs::backups::{BackupChange, JobReport, JobResult};
+use hostd_state::transitions::vms::migration::MigrationReport;
+use hostd_state::{Command, Feature, State};
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
@@ -128,7 +129,7 @@ impl Machine {
             Err(refused) => (Vec::new(), Err(refused)),
         };
         // Any command can advance other work, such as an evacuation.
-        let is_account = |change: &Change| {
+        let is_account = |change: &api::events::Event| {
             matches!(
                 change.noun,
                 Noun::Audit | Noun::User | Noun::Token | Noun::JoinToken

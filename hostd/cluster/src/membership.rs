@@ -11,7 +11,7 @@ use api::hosts::Voting;
 use api::ids::HostId;
 use api::names::Name;
 use hostd_state::State;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use openraft::{BasicNode, ChangeMembers};
 
 use super::types::{Member, Membership, Metrics, Raft};

@@ -51,7 +51,7 @@ impl Pulse {
         sent.is_some_and(|sent| sent.elapsed() < time)
     }
 
-    /// A host says what it understands (`hostd_state::level`).
+    /// A host says what it understands (`hostd_state::apply::level`).
     pub(super) fn understands(&self, host: HostId, level: u32) {
         let told = (Instant::now(), level);
         self.heard().levels.insert(host, told);

@@ -205,8 +205,9 @@ impl Service {
             Err(Unfit::TooLong) => return Err(StatusCode::PAYLOAD_TOO_LARGE),
         };
         // Once it is Raft's, a damaged one would end this daemon.
-        let check =
-            move || hostd_state::snapshot::decode(&bytes).map(|state| (state.level(), bytes));
+        let check = move || {
+            hostd_state::apply::snapshot::decode(&bytes).map(|state| (state.level(), bytes))
+        };
         let checked = outside::blocking(check).await.map_err(ended)?;
         let (level, bytes) = checked.map_err(|error| {
             tracing::warn!(%error, "rejected a snapshot from another host");

@@ -1,7 +1,7 @@
 //! The one snapshot of this host, in a file that is there as a whole or not at all.
 //!
 //! ```text
-//! <membership and last entry, as in `encoding`>\n<the state, as in `hostd_state::snapshot`>
+//! <membership and last entry, as in `encoding`>\n<the state, as in `hostd_state::apply::snapshot`>
 //! ```
 //!
 //! Written under another name, fsync'ed, renamed, and its directory fsync'ed, all before the log below it is purged.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::ids::HostId;
-use hostd_state::hosts::suspensions::SuspensionChange;
+use hostd_state::transitions::hosts::suspensions::SuspensionChange;
 use hostd_state::{Command, Meta, State};
 use tokio::sync::Notify;
 use tokio::time::Instant;

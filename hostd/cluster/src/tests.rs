@@ -10,6 +10,7 @@ mod leases;
 mod many;
 #[path = "../../../testbed/src/ports.rs"]
 mod ports;
+mod released;
 mod restarts;
 mod simulation;
 mod suite;

@@ -19,7 +19,7 @@ use api::client::Fingerprint;
 use api::joining::Authority;
 use api::names::Name;
 use api::users::Secret;
-use hostd_state::authority::Renewed;
+use hostd_state::records::settings::Renewed;
 use hostd_sys::durable;
 pub use hostd_sys::durable::write_private;
 use rcgen::{

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use api::events::Event;
 use futures_util::stream::{self, Stream};
-use hostd_state::Change;
 use tokio::sync::watch;
 
 /// How many changes are remembered: at a hundred per second, more than a minute of being away.
@@ -37,7 +37,7 @@ struct Shared {
 #[derive(Debug)]
 struct Recent {
     /// Oldest first.
-    changes: VecDeque<Change>,
+    changes: VecDeque<Event>,
     /// Every change after this revision is in `changes`.
     floor: u64,
 }
@@ -83,7 +83,7 @@ impl Changes {
     pub fn since(
         &self,
         revision: u64,
-    ) -> Result<impl Stream<Item = Result<Change, TooOld>> + Send + use<>, TooOld> {
+    ) -> Result<impl Stream<Item = Result<Event, TooOld>> + Send + use<>, TooOld> {
         // Check now, so that a caller can still answer with an error instead of a stream.
         self.read(revision)?;
         let reader = Reader {
@@ -100,7 +100,7 @@ impl Changes {
     }
 
     /// A command was applied and made these changes.
-    pub(crate) fn push(&self, revision: u64, changes: Vec<Change>) {
+    pub(crate) fn push(&self, revision: u64, changes: Vec<Event>) {
         {
             let mut recent = lock(&self.shared.recent);
             recent.changes.extend(changes);
@@ -128,7 +128,7 @@ impl Changes {
         self.resources_changed(revision);
     }
 
-    fn read(&self, after: u64) -> Result<VecDeque<Change>, TooOld> {
+    fn read(&self, after: u64) -> Result<VecDeque<Event>, TooOld> {
         let recent = lock(&self.shared.recent);
         if after < recent.floor {
             return Err(TooOld {
@@ -149,12 +149,12 @@ struct Reader {
     changes: Changes,
     told: watch::Receiver<u64>,
     at: u64,
-    ready: VecDeque<Change>,
+    ready: VecDeque<Event>,
     over: bool,
 }
 
 impl Reader {
-    async fn next(&mut self) -> Option<Result<Change, TooOld>> {
+    async fn next(&mut self) -> Option<Result<Event, TooOld>> {
         if self.over {
             return None;
         }
@@ -184,8 +184,8 @@ mod tests {
 
     use super::*;
 
-    fn change(revision: u64) -> Change {
-        Change {
+    fn change(revision: u64) -> Event {
+        Event {
             revision,
             noun: Noun::Vm,
             id: Uuid::from_u128(u128::from(revision)),

@@ -16,7 +16,7 @@ use api::appliances::Appliance;
 use api::ids::ImageId;
 use api::images::{ImageFormat, ImageKind};
 use api::units::Percent;
-use hostd_state::volumes::ImagePart;
+use hostd_state::records::volumes::ImagePart;
 use hostd_state::{Command, Fault, Report};
 use hostd_sys::fault;
 use hostd_sys::report::chain;

@@ -17,8 +17,8 @@ use hostd::storage::driver::{
 };
 use hostd::storage::file::definitions::DefinitionFiles;
 use hostd::storage::{CopyPlan, Progress};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 
 const DISK_BYTES: u64 = 1 << 40;
 

@@ -113,7 +113,7 @@ impl BootApi for SimulatedBoot {
     }
 
     fn previous_level(&self) -> u32 {
-        hostd_state::level::LEVEL
+        hostd_state::apply::level::LEVEL
     }
 
     fn roll_back(&self, _: u32, _: &str) -> Result<HostUpdate, ApiError> {

@@ -19,8 +19,8 @@ use hostd::storage::driver::{
 use hostd::storage::file::FileVolumes;
 use hostd::storage::{CopyPlan, Progress, VolumePlan};
 use hostd_fake::OpenConverter;
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 use serde_json::{Value, json};
 
 const LUN_BYTES: u64 = 1 << 40;

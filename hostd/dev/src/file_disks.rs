@@ -15,8 +15,8 @@ use api::pools::replicated::DISK_BYTES_MIN;
 use api::units::Mib;
 use hostd::storage::replicated::platform::{OpenDisk, Platform};
 use hostd::storage::replicated::{DiskError, label};
-use hostd_state::pools::replicated::recovery::{FoundDisk, Label};
-use hostd_state::pools::replicated::{DiskPhase, DiskRecord, data_bytes};
+use hostd_state::records::pools::replicated::{DiskPhase, DiskRecord, data_bytes};
+use hostd_state::transitions::pools::replicated::recovery::{FoundDisk, Label};
 use hostd_sys::service::Service;
 
 /// The disks of a development host.

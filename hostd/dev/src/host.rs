@@ -39,6 +39,8 @@ use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
 pub(crate) const NO_KVM: &str = "no-kvm";
 /// A host whose directory has this file abandons an idle upload after a second.
 const SHORT_UPLOADS: &str = "short-uploads";
+/// A host whose directory has this file never ends its trial, so the cluster keeps its level.
+pub const ON_TRIAL: &str = "on-trial";
 /// A cluster whose directory has this file uses five times the Raft timeouts and leases.
 const SLOW_RAFT: &str = "slow-raft";
 const LOG_LINES: usize = 10_000;
@@ -188,7 +190,7 @@ impl DevHost {
     }
 
     /// The service that opens points in time of this host's VMs.
-    pub fn points_in_time(&self) -> Result<Arc<hostd::points_in_time::PointsInTime>> {
+    pub fn points_in_time(&self) -> Result<Arc<hostd::protection::points_in_time::PointsInTime>> {
         let context = self.status.borrow().running()?.context;
         let service = context.services.points_in_time.clone();
         service.context("the host has no volumes")
@@ -203,7 +205,7 @@ impl DevHost {
 
     /// The decrypted UEFI variables and TPM state of a VM on this host.
     pub async fn firmware(&self, vm: VmId) -> Result<FirmwareState> {
-        let request = hostd::points_in_time::Request {
+        let request = hostd::protection::points_in_time::Request {
             vm,
             quiesce: false,
             consumer: "firmware".to_owned(),
@@ -388,7 +390,7 @@ impl Runner {
             boot_id: boot.id.to_string(),
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),
-            loopback_downloads: hostd::download::Loopback::Allowed,
+            loopback_downloads: hostd::outbound::download::Loopback::Allowed,
             upload_idle_max: match self.dir.join(SHORT_UPLOADS).exists() {
                 true => Duration::from_secs(1),
                 false => Duration::from_hours(24),
@@ -422,8 +424,9 @@ impl Runner {
         tokio::spawn(counters::run(config.roots.clone(), launcher.clone()));
         let daemon = Daemon::start(config, backends).await?;
         let cluster = daemon.cluster.clone();
-        // There is no older version to roll back to.
-        cluster.stay();
+        if !self.dir.join(ON_TRIAL).exists() {
+            cluster.stay();
+        }
         self.report.send_replace(Status::Running(Running {
             context: daemon.context.clone(),
             boot,

@@ -34,7 +34,7 @@ use api::users::{Secret, SessionCreate, SetupRequest};
 
 pub use hostd::protection::readers::Connection;
 
-pub use self::host::DevHost;
+pub use self::host::{DevHost, ON_TRIAL};
 
 /// The administrator's user name.
 pub const ADMIN: &str = "admin";

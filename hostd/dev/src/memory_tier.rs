@@ -4,7 +4,7 @@ use api::pools::HostDisk;
 use api::units::Mib;
 use hostd::host::memory_tier::TierBackend;
 use hostd_state::Fault;
-use hostd_state::memory_tier::TierRecord;
+use hostd_state::records::memory::TierRecord;
 use hostd_sys::fault;
 
 /// Has the disks that the host had when its daemon started.

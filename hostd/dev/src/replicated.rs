@@ -6,11 +6,12 @@ use api::ids::{HostId, PoolDiskId};
 use api::pools::replicated::{COPIES, COPIES_MIN};
 use api::units::Percent;
 use hostd::storage::replicated::{DiskError, Engine, EngineError};
-use hostd_state::pools::replicated::monitors::{self, Quorum};
-use hostd_state::pools::replicated::recovery::FoundDisk;
-use hostd_state::pools::replicated::{
-    CephHealth, Desired, DiskHealth, DiskPhase, DiskRecord, ReplicationChange, Stage,
+use hostd_state::records::pools::replicated::{
+    CephHealth, Desired, DiskHealth, DiskPhase, DiskRecord, Stage,
 };
+use hostd_state::transitions::pools::replicated::ReplicationChange;
+use hostd_state::transitions::pools::replicated::monitors::{self, Quorum};
+use hostd_state::transitions::pools::replicated::recovery::FoundDisk;
 
 #[derive(Debug)]
 pub(crate) struct SimulatedEngine;

@@ -25,7 +25,7 @@ use hostd::storage::mounts::Mounts;
 use hostd::storage::replicated::{CephEngine, Engine};
 use hostd::storage::shared::{PoolError, PoolPlan};
 use hostd_state::Fault;
-use hostd_state::cpu::{CpuProfile, HostCpu};
+use hostd_state::records::cpu::{CpuProfile, HostCpu};
 use tokio_util::sync::CancellationToken;
 
 use crate::boot::{IMAGE_LEN_MAX, SimulatedBoot, describe};

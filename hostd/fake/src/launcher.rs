@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
 use api::vms::{ScsiController, VmExit};
-use hostd_state::vms::pci_slots::controller_key;
+use hostd_state::rules::vms::pci_slots::controller_key;
 use hostd_state::{Fault, VmReport};
 use hostd_vms::plan::{PlannedBoot, PlannedDisk, PlannedPlatform, disk_id, nic_id, parse_mac};
 use hostd_vms::{
@@ -704,7 +704,15 @@ impl Launcher for FakeLauncher {
         self.tell();
     }
 
-    async fn snapshot(&self, vm: VmId, overlays: Vec<NewOverlay>) -> Result<bool, Fault> {
+    async fn capture(
+        &self,
+        vm: VmId,
+        overlays: Vec<NewOverlay>,
+        how: hostd_vms::Capture,
+        native: impl Future<Output = Result<(), Fault>> + Send,
+    ) -> Result<bool, Fault> {
+        lock(&self.shared.table).captures.push(how);
+        native.await?;
         let mut table = lock(&self.shared.table);
         if let Some(fault) = &table.failing {
             return Err(fault.clone());
@@ -721,18 +729,6 @@ impl Launcher for FakeLauncher {
             }
         }
         Ok(false)
-    }
-
-    async fn capture(
-        &self,
-        vm: VmId,
-        overlays: Vec<NewOverlay>,
-        how: hostd_vms::Capture,
-        native: impl Future<Output = Result<(), Fault>> + Send,
-    ) -> Result<bool, Fault> {
-        lock(&self.shared.table).captures.push(how);
-        native.await?;
-        self.snapshot(vm, overlays).await
     }
 
     async fn release(&self, _vm: VmId) {}

@@ -1,4 +1,4 @@
-//! Hands that move nothing: for tests and for running the daemon on a workstation without root and KVM. Never used by
+//! Fake backends, for tests and for running the daemon on a workstation without root and KVM. Never used by
 //! the appliance.
 //!
 //! They keep in memory what the real ones keep in the kernel and on disk, follow the same contracts, and can be told to
@@ -19,14 +19,14 @@ pub use links::{FakeLinks, NoHostAddress};
 pub use pykmip::PyKmip;
 pub use storage::{FakeImages, FakeVolumes};
 
-use hostd_vms::Hands;
+use hostd_vms::HostBackends;
 
-/// The hands of one fake host.
-pub type FakeHands = Hands<FakeLauncher, FakeVolumes, FakeImages, FakeLinks>;
+/// The backends of one fake host.
+pub type FakeBackends = HostBackends<(FakeLauncher, FakeVolumes, FakeImages, FakeLinks)>;
 
 /// A fake host that has nothing yet.
-pub fn hands() -> FakeHands {
-    Hands {
+pub fn backends() -> FakeBackends {
+    HostBackends {
         launcher: FakeLauncher::default(),
         volumes: FakeVolumes::default(),
         images: FakeImages::default(),

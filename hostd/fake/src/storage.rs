@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use hostd_storage::Promise;
 use hostd_storage::convert::{Found, Job};
 use hostd_storage::moves::{Leftover, MovePlan};

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use api::networks::NetworkOptions;
 use dhcproto::Encodable;
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode, OptionCode};
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 use hostd_sys::report::chain;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;

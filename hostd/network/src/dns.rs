@@ -198,7 +198,7 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 
 #[cfg(test)]
 mod tests {
-    use hostd_state::networks::Subnet;
+    use hostd_state::rules::networks::Subnet;
 
     use super::*;
 

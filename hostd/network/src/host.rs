@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use netlink_packet_route::link::{BondLacpRate, BondMode as KernelBondMode, BondXmitHashPolicy};
 use rtnetlink::{LinkBond, LinkVeth, LinkVlan};
 
-pub use self::checks::{check_nics, for_rollback, report};
+pub use self::checks::{check_nics, report};
 pub(crate) use self::checks::{needs_named_nic, validate};
 use crate::MTU;
 use crate::bridge::BridgeError;

@@ -20,8 +20,8 @@ use api::network_services::PortForward;
 use api::networks::NetworkOptions;
 use futures_util::future::BoxFuture;
 use hostd_state::Fault;
-use hostd_state::networks::Subnet;
-use hostd_state::networks::services::VpnRecord;
+use hostd_state::records::networks::VpnRecord;
+use hostd_state::rules::networks::Subnet;
 
 pub mod address;
 pub mod bridge;
@@ -108,8 +108,6 @@ pub struct PortSpec {
     /// The NIC's MAC address.
     pub mac: Mac,
 }
-
-pub use Links as NetworkDriver;
 
 /// A network driver: creates networks on this host and connects ports to them.
 pub trait Links: Send + Sync + 'static {

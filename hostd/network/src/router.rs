@@ -7,7 +7,7 @@ use std::io;
 use std::process::Stdio;
 
 use api::network_services::PortForward;
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 use tokio::io::AsyncWriteExt as _;
 
 use crate::bridge::{BridgeError, bridge_name};

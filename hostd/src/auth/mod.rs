@@ -24,7 +24,7 @@ use std::time::Duration;
 use api::ids::{TokenId, UserId};
 use api::names::Name;
 use api::users::Role;
-use hostd_state::totp::TotpProof;
+use hostd_state::transitions::totp::TotpProof;
 use serde::{Deserialize, Serialize};
 
 pub use password::{HashCost, Passwords, long_enough};

@@ -6,7 +6,7 @@ use api::units::Millis;
 use api::users::Permission;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
-use hostd_state::access::{Resource, Rights};
+use hostd_state::rules::access::{Resource, Rights};
 
 use super::Caller;
 

@@ -6,7 +6,7 @@ use api::users::Secret;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hostd_state::State;
-use hostd_state::users::TokenRecord;
+use hostd_state::records::users::TokenRecord;
 use sha2::{Digest, Sha256};
 
 use super::Caller;

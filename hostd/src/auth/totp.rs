@@ -9,7 +9,8 @@ use api::names::Name;
 use api::sign_in::TotpKey;
 use api::units::Millis;
 use api::users::Secret;
-use hostd_state::totp::{TotpProof, TotpRecord};
+use hostd_state::records::users::TotpRecord;
+use hostd_state::transitions::totp::TotpProof;
 use totp_rs::Builder;
 
 use super::token;

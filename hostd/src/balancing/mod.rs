@@ -1,7 +1,7 @@
 //! Load balancing: the leader polls every host's counters, plans, and may start a migration.
 //!
 //! Measurements bypass Raft and live in the leader's memory; a new leader starts from nothing.
-//! The decisions are made in [`hostd_state::balancing`].
+//! The decisions are made in [`hostd_state::rules::balancing`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use axum::http::{Request, StatusCode, Uri};
 use axum::routing::get;
 use axum::{Json, Router, extract};
 use futures_util::future::join_all;
-use hostd_state::balancing::{self, Counters, History};
+use hostd_state::rules::balancing::{self, Counters, History};
 use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
@@ -57,9 +57,6 @@ pub enum FetchError {
     /// Another host did not reply, or reported an error.
     #[error("{0}")]
     Peer(String),
-    /// Another host predates load balancing.
-    #[error("the host runs a version without load balancing")]
-    Outdated,
     /// Another host's reply is malformed.
     #[error("invalid reply: {0}")]
     Reply(#[from] serde_json::Error),
@@ -247,7 +244,6 @@ pub(crate) async fn fetch<T: DeserializeOwned>(
         let body = body.map_err(|error| FetchError::Peer(error.to_string()))?;
         match status {
             StatusCode::OK => Ok(api::json::from_slice(&body)?),
-            StatusCode::NOT_FOUND => Err(FetchError::Outdated),
             _ => Err(FetchError::Peer(format!(
                 "{status}: {:.200}",
                 body.escape_ascii().to_string()

@@ -3,12 +3,10 @@
 use std::path::Path;
 
 use api::{ApiError, ErrorCode};
-use boot_trust::luks::RecoveryKey;
-use hostd_state::Feature;
 
 use super::failed;
 use crate::storage::driver::dm_crypt::{self, DiskKeys};
-use crate::storage::replicated::encryption::{AdoptError, adopt_disks};
+use crate::storage::replicated::encryption::AdoptError;
 
 /// Replaces the key of the partition `state`, and then that of every open device.
 pub(super) fn rotate(state: &Path) -> Result<(), ApiError> {
@@ -23,17 +21,6 @@ pub(super) fn rotate(state: &Path) -> Result<(), ApiError> {
     let hint = "the key may have changed: keep the old one, and read the current one with \
         `lqx host recovery-key`";
     result.map_err(|error| ApiError::new(error.code, error.message, hint))
-}
-
-pub(super) fn unlock_disks(key: &RecoveryKey, level: u32) -> Result<(), ApiError> {
-    if level < Feature::Encryption.level() {
-        return Err(ApiError::new(
-            ErrorCode::NotReady,
-            "a host of this cluster may not support encrypted disks",
-            "update all hosts first",
-        ));
-    }
-    adopt_disks(key).map_err(refusal)
 }
 
 pub(super) fn refusal(error: AdoptError) -> ApiError {

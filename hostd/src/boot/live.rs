@@ -15,8 +15,8 @@ use api::hosts::HostUpdate;
 use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use boot_trust::authenticode::{self, Verified};
-use hostd_state::level::LEVEL;
-use hostd_state::{Feature, State};
+use hostd_state::State;
+use hostd_state::apply::level::LEVEL;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::runtime::Handle;
 use tracing::{info, warn};
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 use super::record::Record;
 use super::slots::Esp;
-use super::trial::{CHECK_EVERY, Health};
+use super::trial::{CHECK_EVERY, Health, too_old};
 use super::vm_upgrades::VmUpgrades;
 use super::{Boot, STATE, failed, lock, needs_reboot, nothing_staged, platform};
 use crate::cluster::Cluster;
@@ -114,6 +114,10 @@ impl Boot {
             if cluster.read(|state| state.host(host).is_none_or(|it| it.version != self.version)) {
                 failing.push("the new version has not registered with the cluster".to_owned());
             }
+            if let Some(cause) = cluster.read(|state| too_old(state, host, &self.version, true)) {
+                programs::fail_trial(&cause);
+                return false;
+            }
             lock(&self.observed).failing_checks.clone_from(&failing);
             if !failing.is_empty() {
                 healthy_since = None;
@@ -190,11 +194,6 @@ impl Boot {
 fn advance_leases(cluster: &Cluster) -> Result<(), ApiError> {
     if !cluster.read(State::has_failover) {
         return Ok(());
-    }
-    if !cluster.read(|it| it.has(Feature::Suspensions)) {
-        return Err(needs_reboot(
-            "some hosts are too old to suspend this host's failover",
-        ));
     }
     let advanced = cluster.advance_leases(Uuid::new_v4(), LEASE_SECONDS);
     Ok(Handle::current().block_on(advanced)?)

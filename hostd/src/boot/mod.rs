@@ -95,7 +95,7 @@ pub trait BootApi: Send + Sync {
     }
 
     /// Gives this host's keys to the locked pool disks that another installation's key opens.
-    fn unlock_disks(&self, _key: &RecoveryKey, _level: u32) -> Result<(), ApiError> {
+    fn unlock_disks(&self, _key: &RecoveryKey) -> Result<(), ApiError> {
         Err(disk_keys::refusal(AdoptError::NoneLocked))
     }
 
@@ -372,9 +372,9 @@ impl BootApi for Boot {
         self.recovery_key()
     }
 
-    fn unlock_disks(&self, key: &RecoveryKey, level: u32) -> Result<(), ApiError> {
+    fn unlock_disks(&self, key: &RecoveryKey) -> Result<(), ApiError> {
         let _changing = lock(&self.changing);
-        disk_keys::unlock_disks(key, level)
+        crate::storage::replicated::encryption::adopt_disks(key).map_err(disk_keys::refusal)
     }
 
     fn suspend_tpm_checks(&self) -> Result<(), ApiError> {

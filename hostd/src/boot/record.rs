@@ -86,7 +86,7 @@ impl Record {
                 version: running.to_owned(),
                 measurement,
             }),
-            previous_level: hostd_state::level::LEVEL,
+            previous_level: hostd_state::apply::level::LEVEL,
             previous_ceph: super::ceph::RELEASE,
             booted,
             booted_level,
@@ -141,7 +141,7 @@ mod tests {
             assert_eq!(record.level_of("1"), 3);
             assert_eq!(
                 record.level_of(&running.to_string()),
-                hostd_state::level::LEVEL
+                hostd_state::apply::level::LEVEL
             );
         }
         assert_eq!(sealed(&record.followed_by(image(5), "5", image(6))), [5, 6]);

@@ -56,6 +56,26 @@ impl Health {
     }
 }
 
+/// Why this version must not stay in a cluster whose level is below the floor. It could take over
+/// no running VM there, and the older version that began the update cannot know that.
+///
+/// After a reboot, the VMs of `host` do not run. Neither do those of hosts that have `version`.
+pub(super) fn too_old(state: &State, host: HostId, version: &str, is_live: bool) -> Option<String> {
+    let runs_guests = |id: HostId| match id == host {
+        true => is_live,
+        false => state.host(id).is_some_and(|it| it.version != version),
+    };
+    if !state.is_below_floor() {
+        return None;
+    }
+    let vm = state.vms().find(|vm| vm.is_up() && runs_guests(vm.host))?;
+    Some(format!(
+        "VM `{}` is running, and a cluster older than 0.6.0 cannot take this update with running \
+         VMs; update all hosts to 0.6.0 first, or shut down all VMs and update each host",
+        state.qualified_name(vm)
+    ))
+}
+
 /// The sources of the host's health.
 #[derive(Clone)]
 pub(crate) struct Probes {
@@ -120,7 +140,9 @@ impl Boot {
                 return;
             }
             if is_boot_trial && (slots.previous.is_some() || !scanned) {
-                let failing = self.wait_until_healthy(&self.baseline(had_kvm)).await;
+                let failing = self
+                    .wait_until_healthy(&cluster, host, &self.baseline(had_kvm))
+                    .await;
                 if !failing.is_empty() {
                     let (boot, level) = (self.clone(), cluster.read(State::level));
                     match spawn_blocking(move || boot.roll_back(level, &failing.join(", "))).await {
@@ -194,13 +216,23 @@ impl Boot {
         record.baseline
     }
 
-    /// Returns the checks that still fail at the deadline.
-    async fn wait_until_healthy(&self, baseline: &Health) -> Vec<String> {
+    /// Returns the checks that still fail at the deadline, or one that waiting cannot fix.
+    async fn wait_until_healthy(
+        &self,
+        cluster: &Cluster,
+        host: HostId,
+        baseline: &Health,
+    ) -> Vec<String> {
         loop {
             self.probe().await;
-            let failing = lock(&self.observed).health.regressions(baseline);
+            let health = lock(&self.observed).health;
+            let mut failing = health.regressions(baseline);
+            let too_old = cluster.read(|state| too_old(state, host, &self.version, false));
+            // Only with quorum is the state known to be current.
+            let is_final = too_old.is_some() && health.quorum;
+            failing.extend(too_old);
             lock(&self.observed).failing_checks.clone_from(&failing);
-            if failing.is_empty() || is_overdue(&self.roots) {
+            if failing.is_empty() || is_final || is_overdue(&self.roots) {
                 return failing;
             }
             tokio::time::sleep(CHECK_EVERY).await;
@@ -239,6 +271,38 @@ pub(super) fn is_overdue(roots: &Roots) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Three hosts of 0.5.0, with running VMs.
+    fn released_state() -> State {
+        let archive = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../compat/e9225f4b/host.tar.gz"
+        );
+        let dir = tempfile::tempdir().unwrap();
+        let archive = flate2::read::GzDecoder::new(std::fs::File::open(archive).unwrap());
+        tar::Archive::new(archive).unpack(&dir).unwrap();
+        let json = std::fs::read(dir.path().join("expected/backup.json")).unwrap();
+        serde_json::from_slice(&json).unwrap()
+    }
+
+    #[test]
+    fn a_running_vm_fails_the_trial_only_below_the_floor() {
+        let mut state = released_state();
+        let host = state.vms().find(|vm| vm.is_up()).unwrap().host;
+        let other = state.hosts().find(|it| it.id != host).unwrap().id;
+        let cause = too_old(&state, other, "0.7.0", false).unwrap();
+        assert!(cause.contains("update all hosts to 0.6.0 first"), "{cause}");
+
+        // As if the other hosts were updated: only a live update leaves guests running.
+        assert_eq!(too_old(&state, host, "0.5.0", false), None);
+        assert!(too_old(&state, host, "0.5.0", true).is_some());
+
+        let raise = hostd_state::Command::LevelRaise {
+            level: hostd_state::records::feature::FLOOR,
+        };
+        (state.apply(state.revision() + 1, &Default::default(), &raise)).unwrap();
+        assert_eq!(too_old(&state, other, "0.7.0", true), None);
+    }
 
     #[test]
     fn only_functions_that_worked_before_are_required() {

@@ -1,4 +1,4 @@
-//! This host's part in a rolling update. `hostd_state::cluster_update` decides the phases.
+//! This host's part in a rolling update. `hostd_state::jobs::cluster_update` decides the phases.
 
 mod agent;
 mod store;

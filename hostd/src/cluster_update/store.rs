@@ -14,7 +14,7 @@ use axum::routing::get;
 use axum::{Router, extract};
 use futures_util::StreamExt as _;
 use hostd_state::State;
-use hostd_state::cluster_update::UpdateChange;
+use hostd_state::jobs::cluster_update::UpdateChange;
 use hostd_sys::tasks::spawn_blocking;
 use hostd_sys::{Upload, durable};
 use sha2::{Digest as _, Sha256};

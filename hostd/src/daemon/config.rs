@@ -30,7 +30,7 @@ pub struct DaemonConfig {
     /// The hardware reported to the cluster.
     pub inventory: Inventory,
     /// Reads the CPU's properties. May block.
-    pub probe_cpu: fn(&Roots) -> std::io::Result<hostd_state::cpu::HostCpu>,
+    pub probe_cpu: fn(&Roots) -> std::io::Result<hostd_state::records::cpu::HostCpu>,
     /// Changes when the host reboots, which ends its VMs.
     pub boot_id: String,
     /// The management address.

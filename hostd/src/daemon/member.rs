@@ -82,27 +82,39 @@ impl Member {
     }
 
     /// Runs until `stop`. No loop starts before the registration is committed, which needs quorum:
-    /// an outdated state could make the host stop VMs that are wanted.
+    /// an outdated state could make the host stop VMs that are wanted. Below the floor, only the
+    /// host's reports and the replicated pool run: the other hosts need both to take their updates.
     pub(super) async fn run<B: MigratingBackends>(
         self,
         backends: HostBackends<B>,
         copies: Copies<Cluster, B::Launcher>,
         stop: CancellationToken,
     ) {
-        let cpu_reported = tokio::select! {
+        let registration = Arc::new(self.registration);
+        let is_complete = tokio::select! {
             () = stop.cancelled() => return,
-            cpu_reported = track("registration", self.registration.register()) => cpu_reported,
+            is_complete = track("registration", registration.register()) => is_complete,
         };
         info!("host registered with the cluster");
         let (cluster, host) = (&self.cluster, self.host);
         let mut members = Driver::new(Place::Members, cluster, host, Loops::current());
         let mut driver = Driver::new(Place::ComputeHosts, cluster, host, Loops::current());
+        members.start(&table::HOST_REPORTS, registration.clone(), async |it, _| {
+            it.keep_reporting().await;
+        });
         if cluster.read(|state| state.is_witness(host)) {
             info!("this host is a witness and runs no VMs, storage or networks");
         } else {
+            let prepare = async {
+                self.replicator.start_loops(&mut driver);
+                if !is_complete {
+                    registration.await_floor().await;
+                }
+                self.tier.restore().await;
+            };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.tier.restore() => {}
+                () = prepare => {}
             }
             let parts = (
                 cluster.clone(),
@@ -125,15 +137,7 @@ impl Member {
             self.keys.start_loops(&mut driver);
             self.backups.start_loops(&mut driver);
             driver.start(&table::FILE_READERS, self.readers, FileReaders::run);
-            self.replicator.start_loops(&mut driver);
         }
-        members.start(
-            &table::HOST_REPORTS,
-            self.registration,
-            async move |it, _| {
-                it.keep_reporting(cpu_reported).await;
-            },
-        );
         stop.cancelled().await;
         tokio::join!(driver.shutdown(), members.shutdown());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api::ids::HostId;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_sys::background::Loops;
 
 use super::DaemonConfig;

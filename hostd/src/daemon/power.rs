@@ -15,15 +15,8 @@ use tracing::{info, warn};
 
 use super::join;
 use super::power_failure::PowerFailure;
-use crate::balancing::Balancer;
 use crate::cluster::Cluster;
 use crate::host::SystemApi;
-use crate::host::options::Options;
-use crate::http::Services;
-use crate::monitoring::Monitor;
-use crate::protection::backup_exports::BackupExports;
-use crate::protection::exports::Exports;
-use crate::protection::points_in_time::PointsInTime;
 use crate::reconcile::checkpoints;
 use crate::storage::pools::HostVolumes;
 use crate::vms::{Launcher, Phase, VmRequest};
@@ -34,8 +27,6 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 /// The machine, whose power switch first lets the guests power off.
 pub(super) struct Draining {
     pub(super) machine: Arc<dyn SystemApi>,
-    /// For the getters of 0.2.0 only.
-    pub(super) services: Services,
     pub(super) drain: watch::Sender<Option<PowerAction>>,
 }
 
@@ -115,30 +106,6 @@ impl SystemApi for Draining {
 
     fn logs(&self, since: Option<u64>) -> Vec<LogLine> {
         self.machine.logs(since)
-    }
-
-    fn options(&self) -> Option<&Options> {
-        self.services.options.as_ref()
-    }
-
-    fn monitor(&self) -> Option<&Monitor> {
-        self.services.monitor.as_deref()
-    }
-
-    fn backup_exports(&self) -> Option<&Arc<BackupExports>> {
-        self.services.backup_exports.as_ref()
-    }
-
-    fn exports(&self) -> Option<&Arc<Exports>> {
-        self.services.exports.as_ref()
-    }
-
-    fn points_in_time(&self) -> Option<&Arc<PointsInTime>> {
-        self.services.points_in_time.as_ref()
-    }
-
-    fn balancer(&self) -> Option<&Balancer> {
-        self.services.balancer.as_deref()
     }
 }
 

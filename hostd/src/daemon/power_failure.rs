@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use api::ids::HostId;
 use api::system::PowerAction;
+use hostd_state::jobs::shutdown::ups::UpsChange;
 use hostd_state::records::ups::UpsSettings;
-use hostd_state::shutdown::UpsChange;
 use hostd_state::{Command, Meta};
 use hostd_sys::background;
 use tokio::time::{Instant, sleep, timeout};

@@ -5,9 +5,9 @@ use std::time::Duration;
 use api::hosts::{CpuWeakness, Inventory, NumaNode};
 use api::ids::HostId;
 use api::units::Millis;
-use hostd_state::cpu::HostCpu;
-use hostd_state::hosts::Peer;
-use hostd_state::{Command, Feature, Meta, State};
+use hostd_state::records::cpu::HostCpu;
+use hostd_state::records::hosts::Peer;
+use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
@@ -77,28 +77,22 @@ impl Registration {
         }
     }
 
-    /// Waits until the registration has committed. Returns whether the CPU report is complete.
+    /// Waits until the registration has committed. Returns false if the cluster is below the floor,
+    /// so that [`Self::await_floor`] must follow.
     pub(super) async fn register(&self) -> bool {
         self.tell(&self.register).await;
         // VMs that start with the host must record the CPU that it has now.
-        let level = self.cluster.read(State::level);
-        if level >= Feature::CpuReports.level() {
-            self.report_cpu(&[level]).await;
+        let is_complete = !self.cluster.read(State::is_below_floor);
+        if is_complete {
+            self.report_cpu().await;
         }
         self.tell(&self.booted).await;
-        level >= Feature::VmwareTools.level()
+        is_complete
     }
 
     /// Reports the address and the hardware, now and whenever they change.
-    pub(super) async fn keep_reporting(&self, cpu_reported: bool) {
-        let late_cpu_report = async {
-            if !cpu_reported {
-                let features = [Feature::CpuReports, Feature::Nesting, Feature::VmwareTools];
-                self.report_cpu(&features.map(Feature::level)).await;
-            }
-        };
+    pub(super) async fn keep_reporting(&self) {
         tokio::join!(
-            late_cpu_report,
             self.tell_address(),
             self.report_links(),
             self.tell_numa(),
@@ -125,8 +119,21 @@ impl Registration {
         }
     }
 
-    /// Waits for each of these cluster levels, and reports what all hosts then understand.
-    async fn report_cpu(&self, levels: &[u32]) {
+    /// Waits until the cluster has reached the floor, and completes the registration.
+    pub(super) async fn await_floor(&self) {
+        let mut changes = self.cluster.watch();
+        warn!(
+            level = self.cluster.read(State::level),
+            "the cluster's state is from an older version; no VM starts until all hosts are updated"
+        );
+        let reached = changes.wait_for(|_| !self.cluster.read(State::is_below_floor));
+        if reached.await.is_err() {
+            std::future::pending().await
+        }
+        self.report_cpu().await;
+    }
+
+    async fn report_cpu(&self) {
         if self.cluster.read(|state| state.is_witness(self.host)) {
             return;
         }
@@ -136,19 +143,10 @@ impl Registration {
             Ok(cpu) => cpu,
             Err(error) => return warn!(%error, "could not read the CPU's properties from KVM"),
         };
-        let mut changes = self.cluster.watch();
         let host = self.host;
-        for level in levels {
-            while self.cluster.read(State::level) < *level {
-                if changes.changed().await.is_err() {
-                    return;
-                }
-            }
-            let cpu = cpu.clone().for_level(self.cluster.read(State::level));
-            let known = self.cluster.read(|state| state.host(host)?.cpu.clone());
-            if known.as_ref() != Some(&cpu) {
-                self.tell(&Command::HostCpu { host, cpu }).await;
-            }
+        let known = self.cluster.read(|state| state.host(host)?.cpu.clone());
+        if known.as_ref() != Some(&cpu) {
+            self.tell(&Command::HostCpu { host, cpu }).await;
         }
     }
 

@@ -84,11 +84,7 @@ impl Daemon {
         let (shared, services) = opened.start_services(performance)?;
         let (drain, drained) = watch::channel(None);
         let machine = opened.backends.system.clone();
-        let system = Arc::new(Draining {
-            machine,
-            services: services.clone(),
-            drain,
-        });
+        let system = Arc::new(Draining { machine, drain });
         let context = opened.api_context(services, system)?;
 
         let Opened {

@@ -9,13 +9,6 @@ use api::system::{LogLine, NetworkSettings, PowerAction, System};
 use futures_util::future::BoxFuture;
 use hostd_sys::Upload;
 
-use crate::balancing::Balancer;
-use crate::host::options::Options;
-use crate::monitoring::Monitor;
-use crate::protection::backup_exports::BackupExports;
-use crate::protection::exports::Exports;
-use crate::protection::points_in_time::PointsInTime;
-
 /// The contents of the test guest's images.
 #[derive(Debug)]
 pub struct TestGuestFiles {
@@ -109,36 +102,6 @@ pub trait SystemApi: Send + Sync {
     /// The guest tools CD, compressed with gzip. Blocks while reading.
     fn guest_tools(&self) -> std::io::Result<Vec<u8>> {
         Err(std::io::ErrorKind::NotFound.into())
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::options` in new code.
-    fn options(&self) -> Option<&Options> {
-        None
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::monitor` in new code.
-    fn monitor(&self) -> Option<&Monitor> {
-        None
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::backup_exports` in new code.
-    fn backup_exports(&self) -> Option<&Arc<BackupExports>> {
-        None
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::exports` in new code.
-    fn exports(&self) -> Option<&Arc<Exports>> {
-        None
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::points_in_time` in new code.
-    fn points_in_time(&self) -> Option<&Arc<PointsInTime>> {
-        None
-    }
-
-    /// Kept for programs written for 0.2.0. Use `Services::balancer` in new code.
-    fn balancer(&self) -> Option<&Balancer> {
-        None
     }
 }
 

@@ -4,7 +4,8 @@ use std::io;
 
 use api::hosts::{CpuRegister, CpuWord};
 use api::vms::CpuModel;
-use hostd_state::cpu::{self as rules, CpuProfile, HostCpu, ModelFeatures};
+use hostd_state::records::cpu::{CpuProfile, HostCpu, ModelFeatures};
+use hostd_state::rules::cpu as rules;
 use vmm::arch::x86_64::cpu_model::{FeatureWord, Register};
 use vmm::arch::x86_64::host_cpu;
 use vmm::config;

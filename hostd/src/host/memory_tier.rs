@@ -13,7 +13,7 @@ use std::{fs, io};
 use api::ids::VmId;
 use api::units::Mib;
 use hostd_state::Fault;
-use hostd_state::memory_tier::TierRecord;
+use hostd_state::records::memory::TierRecord;
 use hostd_sys::{fault, memory, swap};
 use tracing::{info, warn};
 

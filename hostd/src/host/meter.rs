@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use api::host_performance::PlatformOverhead;
 use api::units::Mib;
-use hostd_state::balancing::{Counters, VmCounters};
+use hostd_state::rules::balancing::{Counters, VmCounters};
 
 use crate::host::Roots;
 

@@ -48,7 +48,7 @@ pub use hostd_vms::pci;
 pub use hostd_vms::reader::{ReaderDisk, ReaderVm};
 
 pub use self::backends::{InstallerApi, SystemApi, TestGuestFiles};
-pub use hostd_state::version;
+pub use hostd_state::records::version;
 
 /// The version of the image that this program came from, or the crate's outside the appliance.
 pub fn version() -> String {

@@ -3,7 +3,7 @@
 use api::ApiError;
 use api::ids::HostId;
 use api::units::Millis;
-use hostd_state::{Command, Feature, Meta};
+use hostd_state::{Command, Meta};
 use hostd_sys::background;
 
 use crate::cluster::Cluster;
@@ -17,10 +17,9 @@ pub(crate) async fn report(
     host: HostId,
 ) -> Result<(), ApiError> {
     let status = management.status().await?;
-    let mut report = crate::network::host::report(&status, &status.settings);
-    report.dhcp &= cluster.read(|state| state.has(Feature::HostInterfaces));
+    let report = crate::network::host::report(&status, &status.settings);
     let is_due = cluster.read(|state| {
-        state.has(Feature::HostNetworks)
+        !state.is_below_floor()
             && state.host(host).is_some()
             && state.host_network(host) != Some(&report)
     });

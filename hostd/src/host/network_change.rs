@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ids::HostId;
+use api::ApiError;
 use api::system::NetworkSettings;
-use api::{ApiError, ErrorCode};
-use hostd_state::{Feature, State};
+use hostd_state::State;
 use hostd_sys::tasks::spawn;
 use uuid::Uuid;
 
@@ -23,29 +22,17 @@ const POLL: Duration = Duration::from_secs(1);
 /// time after which the change reverts, or 0.
 ///
 /// # Errors
-/// The suspension was not committed, or older hosts would restart VMs that run here.
+/// The suspension was not committed.
 pub(crate) async fn suspend_failover(
     cluster: &Cluster,
-    host: HostId,
     (old, new): (&NetworkSettings, &NetworkSettings),
     trial_seconds: u32,
 ) -> Result<Option<FailoverSuspension>, ApiError> {
     if !can_interrupt(old, new) || !cluster.read(State::has_failover) {
         return Ok(None);
     }
-    if cluster.read(|it| it.has(Feature::Suspensions)) {
-        let suspension = cluster.suspend_failover(Uuid::new_v4(), trial_seconds + RECOVERY_SECONDS);
-        return Ok(Some(suspension.await?));
-    }
-    if cluster.read(|state| state.hosts_with_leases().contains(&host)) {
-        return Err(ApiError::new(
-            ErrorCode::NotReady,
-            "the network change could restart this host's protected VMs, because some hosts are \
-             too old to suspend its failover",
-            "finish updating all hosts, or put this host in maintenance mode first",
-        ));
-    }
-    Ok(None)
+    let suspension = cluster.suspend_failover(Uuid::new_v4(), trial_seconds + RECOVERY_SECONDS);
+    Ok(Some(suspension.await?))
 }
 
 fn can_interrupt(old: &NetworkSettings, new: &NetworkSettings) -> bool {

@@ -4,7 +4,7 @@ use api::names::Name;
 use api::pools::replicated::ReplicationNetwork;
 use api::system::NetworkSettings;
 use api::{ApiError, ErrorCode};
-use hostd_state::{Feature, State};
+use hostd_state::State;
 
 /// Refuses to mark an interface while a rollback is possible, or to remove one that is in use.
 pub(crate) fn check(
@@ -15,24 +15,17 @@ pub(crate) fn check(
     let user = state
         .replicated_pool()
         .filter(|(_, layout)| layout.network == ReplicationNetwork::Storage);
-    check_change(state.level(), user.map(|(pool, _)| &pool.name), old, new)
+    check_change(user.map(|(pool, _)| &pool.name), old, new)
 }
 
 /// `pool` is the replicated pool, if it uses the storage interfaces.
 fn check_change(
-    level: u32,
     pool: Option<&Name>,
     old: &NetworkSettings,
     new: &NetworkSettings,
 ) -> Result<(), ApiError> {
     let has_one = |settings: &NetworkSettings| settings.interfaces.iter().any(|it| it.storage);
     match (has_one(old), has_one(new), pool) {
-        // A host whose seed marked an interface never ran an older version.
-        (false, true, _) if level < Feature::HostInterfaces.level() => Err(ApiError::new(
-            ErrorCode::NotReady,
-            "an interface cannot be marked for storage until all hosts are updated",
-            "finish the update, then try again",
-        )),
         (true, false, Some(pool)) => Err(ApiError::new(
             ErrorCode::InUse,
             format!("replicated pool `{pool}` uses this host's storage interface"),
@@ -48,7 +41,7 @@ mod tests {
 
     use super::*;
 
-    fn refusal(level: u32, pool: Option<&Name>, old: bool, new: bool) -> Option<ErrorCode> {
+    fn refusal(pool: Option<&Name>, old: bool, new: bool) -> Option<ErrorCode> {
         let settings = |storage| NetworkSettings {
             interfaces: vec![HostInterface {
                 storage,
@@ -56,24 +49,16 @@ mod tests {
             }],
             ..NetworkSettings::default()
         };
-        let checked = check_change(level, pool, &settings(old), &settings(new));
+        let checked = check_change(pool, &settings(old), &settings(new));
         checked.err().map(|error| error.code)
-    }
-
-    #[test]
-    fn marking_is_refused_while_a_rollback_is_possible() {
-        assert_eq!(refusal(3, None, false, true), Some(ErrorCode::NotReady));
-        assert_eq!(refusal(3, None, true, true), None);
-        assert_eq!(refusal(3, None, false, false), None);
-        assert_eq!(refusal(4, None, false, true), None);
     }
 
     #[test]
     fn the_interface_stays_while_a_pool_uses_it() {
         let pool: Name = "fast".parse().unwrap();
-        assert_eq!(refusal(4, Some(&pool), true, false), Some(ErrorCode::InUse));
-        assert_eq!(refusal(4, Some(&pool), true, true), None);
-        assert_eq!(refusal(4, Some(&pool), false, false), None);
-        assert_eq!(refusal(4, None, true, false), None);
+        assert_eq!(refusal(Some(&pool), true, false), Some(ErrorCode::InUse));
+        assert_eq!(refusal(Some(&pool), true, true), None);
+        assert_eq!(refusal(Some(&pool), false, false), None);
+        assert_eq!(refusal(None, true, false), None);
     }
 }

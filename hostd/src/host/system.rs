@@ -120,7 +120,7 @@ fn hardware_conditions(roots: &Roots, now: Millis) -> Vec<Condition> {
         let next = "enable Intel VT-x or AMD-V (SVM) in the firmware settings";
         add(NO_VIRTUALIZATION, "virtualization is unavailable", next);
     }
-    if now < hostd_state::clock::EARLIEST {
+    if now < hostd_state::records::clock::EARLIEST {
         let next = "set NTP servers with `lqx host options`, or the date in the firmware";
         add("clock_wrong", "the clock is years behind", next);
     }
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(codes(Millis(0)), [NO_VIRTUALIZATION, "clock_wrong"]);
         std::fs::create_dir_all(&roots.dev).unwrap();
         std::fs::write(roots.dev.join("kvm"), "").unwrap();
-        assert!(codes(hostd_state::clock::EARLIEST).is_empty());
+        assert!(codes(hostd_state::records::clock::EARLIEST).is_empty());
     }
 
     #[tokio::test]

@@ -12,8 +12,8 @@ use api::projects::{ObjectKind, PROJECT_HEADER};
 use api::{ApiError, ErrorCode};
 use axum::http::HeaderMap;
 use hostd_state::State;
-use hostd_state::access::{Resource, Rights};
-use hostd_state::projects::Restrictions;
+use hostd_state::records::access::Restrictions;
+use hostd_state::rules::access::{Resource, Rights};
 use percent_encoding::percent_decode;
 use uuid::Uuid;
 

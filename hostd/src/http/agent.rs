@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::guests::{
-    FILE_BYTES_MAX, FREEZE_SECONDS_MAX, GuestExec, GuestFreeze, GuestFreezeCount, GuestPasswordSet,
-    GuestSshKeysUpdate, INPUT_BYTES_MAX,
+    FILE_BYTES_MAX, FREEZE_SECONDS_MAX, GuestAgent, GuestExec, GuestFreeze, GuestFreezeCount,
+    GuestPasswordSet, GuestSshKeysUpdate, INPUT_BYTES_MAX,
 };
 use api::ids::VmId;
 use api::users::PASSWORD_LEN_MAX;
@@ -40,13 +40,7 @@ struct Target {
 }
 
 pub(super) async fn vm_agent(call: Call) -> Result<Reply, ApiError> {
-    let target = Target::of(&call)?;
-    let report = target.guest.describe().await.map_err(|error| match error {
-        // Released clients expect one code for an absent and a silent agent.
-        AgentError::Timeout => target.error(AgentError::Absent),
-        other => target.error(other),
-    })?;
-    Reply::json(&report, None)
+    Reply::json(&Target::of(&call)?.describe().await?, None)
 }
 
 pub(super) async fn vm_exec(call: Call) -> Result<Reply, ApiError> {
@@ -231,11 +225,23 @@ impl Target {
             Ok(result) => return Ok(result),
             Err(error) => self.error(error),
         };
-        let code = hostd_state::refused::code_name(error.code);
+        let code = hostd_state::records::refused::code_name(error.code);
         if let Err(error) = call.note(&object, &code).await {
             tracing::warn!(%error, "could not record a failed guest operation in the audit log");
         }
         Err(error)
+    }
+
+    async fn describe(&self) -> Result<GuestAgent, ApiError> {
+        self.guest.describe().await.map_err(|error| match error {
+            AgentError::Timeout => ApiError {
+                hint: "check that the guest is responsive, and that it runs the guest tools or \
+                       `qemu-guest-agent`"
+                    .to_owned(),
+                ..self.error(error)
+            },
+            other => self.error(other),
+        })
     }
 
     fn error(&self, error: AgentError) -> ApiError {
@@ -327,4 +333,20 @@ fn plain(what: &str, text: &str, bytes_max: usize) -> Result<(), ApiError> {
 
 fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorCode::Invalid, message, "correct the request")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_agent_is_not_reported_as_absent() {
+        let target = Target {
+            vm: VmId::mint(),
+            name: "web".to_owned(),
+            guest: Guest::new(|| Box::pin(std::future::pending())),
+        };
+        let error = target.describe().await.unwrap_err();
+        assert_eq!(error.code, ErrorCode::Timeout);
+    }
 }

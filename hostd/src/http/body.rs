@@ -211,7 +211,7 @@ mod tests {
     fn null_clears_or_is_refused_except_from_the_typed_client() {
         let check = |json: &[u8]| check_nulls(&endpoints::vm_update.info, json);
         let typed = serde_json::to_vec(&VmUpdate::default()).unwrap();
-        // A further field would make the bodies of released clients incomplete.
+        // A further field would make the bodies of the 0.6.0 clients incomplete.
         assert_eq!(fields(&typed).len(), 20);
         assert!(check(&typed).is_ok() && cleared_settings(&typed).is_empty());
         let clears = br#"{"revision":null,"memory_max":null}"#;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use api::endpoints::{self, BodyKind, Info, REVISION};
-use api::ids::HostId;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use axum::http::request::Parts;
@@ -11,7 +10,6 @@ use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse;
 
 use super::call::Reply;
-use super::context::Context;
 
 /// The prefix keeps sibling domains and plain HTTP from setting the cookie.
 const COOKIE: &str = "__Host-lqx-session";
@@ -100,28 +98,5 @@ pub(super) fn check_origin(endpoint: &Info, parts: &Parts) -> Result<(), ApiErro
         ErrorCode::Forbidden,
         "the request's `Origin` header does not match this host",
         "use a bearer token; a reverse proxy must preserve the `Host` header",
-    ))
-}
-
-/// Keeps browsers from the displays of a version 0.1.0 host during a rolling update. That VMM
-/// violates its own seccomp filter, and dies, when noVNC selects the Tight encoding.
-pub(super) fn check_display_host(
-    context: &Context,
-    endpoint: &Info,
-    headers: &HeaderMap,
-    host: HostId,
-) -> Result<(), ApiError> {
-    let is_affected = endpoint.name == endpoints::vm_display.info.name
-        && session(headers).is_some()
-        && context
-            .cluster()?
-            .read(|state| state.host(host).is_some_and(|host| host.version == "0.1.0"));
-    if !is_affected {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        ErrorCode::NotReady,
-        "the VM's host runs version 0.1.0, which does not support the browser display",
-        "update the host, or use the serial console",
     ))
 }

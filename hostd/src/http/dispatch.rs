@@ -19,8 +19,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use hostd_state::access::Resource;
-use hostd_state::tokens::TokenChange;
+use hostd_state::rules::access::Resource;
+use hostd_state::transitions::tokens::TokenChange;
 use hostd_state::{Command, Feature, Meta};
 use hostd_sys::tasks::spawn;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
@@ -34,6 +34,7 @@ use super::call::{Call, Reply, note};
 use super::context::{Context, not_installed};
 use super::elsewhere::{self, Asked};
 use super::error::{bad_request, internal, status};
+use super::floor;
 use super::listing::Filter;
 use super::retries;
 use super::revocation::until_revoked;
@@ -170,11 +171,11 @@ async fn admit_and_run(
         }
     };
     let query = query?;
+    floor::admit(&context, endpoint).await?;
     match (elsewhere::host_of(&context, endpoint, &path), asked) {
         (None, _) => {}
         (Some(_), Some(_)) => return Err(elsewhere::moved()),
         (Some(host), None) => {
-            browser::check_display_host(&context, endpoint, &parts.headers, host)?;
             let asked = Asked {
                 request: request_id,
                 caller,

@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::call::{Call, Reply};
 use super::error::bad_request;
-use super::released_clients::Release;
 use super::revocation::Revoked;
 use super::visibility::sees_event;
 use crate::auth::policy::rights;
@@ -50,13 +49,11 @@ pub(super) async fn events(call: Call) -> Result<Reply, ApiError> {
     let admitted = call.admission.rights.clone();
     let revoked = call.until(move |_, rights| *rights != admitted);
     let caller = call.caller;
-    let (release, endpoint) = (Release::of(&call.headers), call.endpoint);
     let is_visible = move |event: &Event| {
-        release.is_none_or(|release| release.can_read(endpoint, event))
-            && cluster.read(|state| {
-                let rights = rights(state, &caller, cluster.now());
-                sees_event(state, &rights, caller.user(), event)
-            })
+        cluster.read(|state| {
+            let rights = rights(state, &caller, cluster.now());
+            sees_event(state, &rights, caller.user(), event)
+        })
     };
     let changes =
         changes.filter(move |next| std::future::ready(next.as_ref().ok().is_none_or(&is_visible)));

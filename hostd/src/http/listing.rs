@@ -13,7 +13,6 @@ use uuid::Uuid;
 
 use super::call::{Call, Reply};
 use super::error::{bad_request, internal};
-use super::released_clients::Release;
 
 /// The default page size of tasks and audit records.
 pub(super) const RECENT: usize = 100;
@@ -104,7 +103,7 @@ impl Call {
         kind: ObjectKind,
         view: impl Fn(&State, Uuid) -> Option<T>,
     ) -> Result<Reply, ApiError> {
-        let reads_all = Release::of(&self.headers).is_some() || !self.filter.is_empty();
+        let reads_all = !self.filter.is_empty();
         let (offset, limit) = match reads_all {
             true => (0, usize::MAX),
             false => self.window(usize::MAX)?,
@@ -151,17 +150,13 @@ impl Call {
         default_limit: usize,
     ) -> Result<Reply, ApiError> {
         let (offset, limit) = self.window(default_limit)?;
-        let release = Release::of(&self.headers);
         let mut listed: Vec<usize> = (0..count).collect();
-        if release.is_some() || !self.filter.is_empty() {
+        if !self.filter.is_empty() {
             let mut json = Vec::new();
             listed.retain(|index| {
                 json.clear();
                 let item = write(*index, &mut json).and_then(|()| serde_json::from_slice(&json));
-                item.is_ok_and(|mut item: Value| {
-                    self.filter.matches(&item)
-                        && release.is_none_or(|it| it.can_adapt(self.endpoint, &mut item))
-                })
+                item.is_ok_and(|item: Value| self.filter.matches(&item))
             });
         }
         let total = listed.len();

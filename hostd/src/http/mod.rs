@@ -21,7 +21,6 @@ pub mod hands;
 mod listing;
 mod noun;
 mod peer_images;
-mod released_clients;
 mod retries;
 mod revocation;
 mod routes;
@@ -33,6 +32,7 @@ mod visibility;
 mod agent;
 mod crash;
 mod events;
+mod floor;
 mod screenshot;
 mod stream;
 

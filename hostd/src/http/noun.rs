@@ -6,7 +6,7 @@ use api::endpoints::{Accepted, Removal};
 use api::ids::{TaskId, VmId};
 use api::names::Ref;
 use api::projects::ObjectKind;
-use hostd_state::access::Resource;
+use hostd_state::rules::access::Resource;
 use hostd_state::{Command, State, VmRecord};
 use serde::Serialize;
 use uuid::Uuid;

@@ -10,7 +10,7 @@ use axum::body::Body;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
 use hostd_state::State;
-use hostd_state::access::{Resource, Rights};
+use hostd_state::rules::access::{Resource, Rights};
 
 use super::call::Call;
 use crate::auth::policy::{authorize, rights};

@@ -2,8 +2,8 @@
 
 use api::history::HistorySubject;
 use api::names::Ref;
-use hostd_state::access::Resource;
-use hostd_state::table::Record as _;
+use hostd_state::records::table::Record as _;
+use hostd_state::rules::access::Resource;
 use hostd_state::{Feature, State};
 use uuid::Uuid;
 

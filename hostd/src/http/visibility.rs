@@ -6,7 +6,8 @@ use api::ids::{ProjectId, TaskId, TokenId, UserId};
 use api::projects::ObjectKind;
 use api::tasks::{Task, TaskKind};
 use hostd_state::State;
-use hostd_state::access::{Resource, Rights};
+use hostd_state::rules::access::{Resource, Rights};
+use hostd_state::transitions::tasks::kind_of;
 
 /// A task is visible with its object, and stays visible in its project after the object is deleted.
 pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
@@ -18,8 +19,8 @@ pub(super) fn sees_task(state: &State, rights: &Rights, task: &Task) -> bool {
 
 /// `None` for a task on a pool, a backup target or another object of the cluster.
 pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
-    let has_project = match task.kind {
-        TaskKind::BackupRestore if is_recovery_run(task) => false,
+    let has_project = match kind_of(task) {
+        TaskKind::RecoveryRun => false,
         // A backup of the cluster configuration.
         TaskKind::BackupCreate if task.subject.iter().any(|it| it.kind == "backup_target") => false,
         TaskKind::BackupTargetScan | TaskKind::BackupTargetPrune | TaskKind::Unknown => false,
@@ -44,11 +45,6 @@ pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
         _ => !task.project.is_default() || state.project_of(task.object).is_some(),
     };
     has_project.then_some(task.project)
-}
-
-/// A run of a recovery plan has the kind of a restore, because released clients know no other.
-pub(super) fn is_recovery_run(task: &Task) -> bool {
-    (task.subject.as_ref()).is_some_and(|it| it.kind == "recovery_plan")
 }
 
 /// Events of any other type are about the cluster.

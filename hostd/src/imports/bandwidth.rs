@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::ids::ImportPlanId;
-use hostd_state::imports::CopyWork;
+use hostd_state::jobs::imports::CopyWork;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hostd_state::State;
-use hostd_state::imports::{ImportChange, SourceSnapshot};
+use hostd_state::jobs::imports::ImportChange;
+use hostd_state::records::imports::SourceSnapshot;
 use hostd_sys::background;
 use hostd_vsphere::Client;
 use tokio::time::{Instant, sleep};

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use api::ids::VmId;
 use api::import_sources::ImportSourceVm;
 use futures_util::future::BoxFuture;
-use hostd_state::Feature;
-use hostd_state::imports::{DiskIdentity, SOURCE_CHANGED};
-use hostd_state::volumes::on_demand::{OnDemand, Origin};
+use hostd_state::jobs::imports::SOURCE_CHANGED;
+use hostd_state::records::imports::DiskIdentity;
+use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use hostd_vsphere::Disk;
 use tokio::sync::Mutex;
 
@@ -219,9 +219,7 @@ impl ImportedDisk {
 
     /// A VM or datacenter that is missing may only have moved, and the leader searches for it.
     async fn classify(&self, problem: Problem) -> Problem {
-        if !problem.is(SOURCE_MISSING)
-            || self.cluster.read(|state| !state.has(Feature::WarmImports))
-        {
+        if !problem.is(SOURCE_MISSING) {
             return problem;
         }
         if self.snapshot().is_some() {

@@ -8,10 +8,10 @@ use std::time::Duration;
 use api::ApiError;
 use api::appliances::SourceDetails;
 use api::ids::ImportSourceId;
-use api::import_plans::{ImportMode, ImportPlanRequest};
+use api::import_plans::{ImportMode, ImportPlanCreate};
 use api::import_sources::ImportSourceVm;
 use hostd_state::State;
-use hostd_state::imports::{Inspection, Inspections};
+use hostd_state::jobs::imports::{Inspection, Inspections};
 use hostd_vsphere::{
     Datastore, DatastoreFile, Disk, Entity, PowerState, Tags, Vm, VmSettings, running_siblings,
 };
@@ -50,7 +50,7 @@ impl Imports {
     pub(crate) async fn inspect_selection(
         &self,
         source: ImportSourceId,
-        spec: &ImportPlanRequest,
+        spec: &ImportPlanCreate,
     ) -> Result<(Vec<ImportSourceVm>, Inspections), ApiError> {
         let session = self.session(source)?;
         let vms = session.client.list_vms().await.map_err(Problem::from)?;

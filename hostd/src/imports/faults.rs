@@ -2,7 +2,8 @@
 
 use api::{ApiError, ErrorCode};
 use hostd_state::Fault;
-use hostd_state::imports::{SOURCE_CHANGED, SOURCE_RUNNING, SOURCE_SPACE};
+use hostd_state::jobs::imports::{SOURCE_CHANGED, SOURCE_SPACE};
+use hostd_state::records::imports::SOURCE_RUNNING;
 use hostd_sys::fault;
 use hostd_vsphere::Error;
 

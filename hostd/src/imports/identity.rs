@@ -6,7 +6,7 @@
 
 use api::import_sources::ImportSourceVm;
 use futures_util::future::try_join_all;
-use hostd_state::imports::{DiskIdentity, SourceFile, SourceIdentity};
+use hostd_state::records::imports::{DiskIdentity, SourceFile, SourceIdentity};
 use hostd_vsphere::{Client, Disk, PowerState, Vm, VmConfig, VmState};
 
 use super::faults::{Problem, SOURCE_MISSING, SOURCE_UNAVAILABLE, changed};

@@ -4,7 +4,7 @@ use api::appliances::SourceDetails;
 use api::failover::RestartPriority;
 use api::names::{NAME_LEN_MAX, Name};
 use api::vms::TAGS_MAX;
-use hostd_state::imports::Inspection;
+use hostd_state::jobs::imports::Inspection;
 use hostd_vsphere::{Rule, VmSettings};
 
 use crate::storage::vmx::Settings;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use api::import_sources::{ImportSourceDisk, ImportSourceVm};
-use hostd_state::imports::SOURCE_CHANGED;
+use hostd_state::jobs::imports::SOURCE_CHANGED;
 use hostd_vsphere::{Client, Disk, PendingTask, Snapshots, Vm};
 use tokio::time::sleep;
 

@@ -1,6 +1,6 @@
 //! Imports VMs from vCenter and ESXi: everything that talks to a source.
 //!
-//! The state machine decides what happens to each VM of a plan; see [`hostd_state::imports`]. On
+//! The state machine decides what happens to each VM of a plan; see [`hostd_state::jobs::imports`]. On
 //! the leader, `runner` does the work that the state asks for. On the host of an imported VM,
 //! `disk` supplies its blocks to [`crate::on_demand`]. Nothing here is stored, so any daemon can
 //! continue the work of another.
@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex};
 use api::ApiError;
 use api::ids::{HostId, ImportPlanId, ImportSourceId};
 use api::import_sources::ImportSourceVm;
-use hostd_state::imports::SourceRecord;
+use hostd_state::records::imports::SourceRecord;
 use hostd_sys::lock;
 use hostd_sys::tasks::spawn;
 use hostd_vsphere::{AddressCheck, Client, Config, Endpoint, Fingerprint, Timeouts};

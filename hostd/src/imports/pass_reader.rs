@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use hostd_state::State;
-use hostd_state::imports::{CopyWork, PassOrder};
+use hostd_state::jobs::imports::{CopyWork, PassOrder};
 use hostd_vsphere::{Disk, Export, ExportSource};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;

@@ -6,9 +6,8 @@ use api::ids::{TaskId, VmId, VolumeId};
 use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
 use api::vms::DEVICES_MAX;
-use hostd_state::imports::{
-    Entry, ImportIds, ImportReport, SHUTTING_DOWN, SOURCE_RUNNING, SourceIdentity,
-};
+use hostd_state::jobs::imports::{ImportIds, ImportReport, SHUTTING_DOWN};
+use hostd_state::records::imports::{Entry, SOURCE_RUNNING, SourceIdentity};
 use hostd_sys::fault;
 use hostd_vsphere::{Client, Error, PowerState, Vm};
 use tokio::time::{Instant, sleep};
@@ -103,7 +102,7 @@ impl Task {
         let recorded = Box::pin(self.record(&session, &vm)).await;
         let (described, identity) = match recorded {
             Ok(found) => found,
-            Err(problem) if !self.has_level() || self.entry.vm.is_some() => return Err(problem),
+            Err(problem) if self.entry.vm.is_some() => return Err(problem),
             Err(problem) if problem.remedy == Remedy::Wait && self.may_retry() => {
                 return Err(problem);
             }

@@ -4,7 +4,7 @@ use api::import_plans::ImportMethod;
 use api::import_sources::{
     ImportSourceBacking, ImportSourceDisk, ImportSourcePower, ImportSourceVm,
 };
-use hostd_state::imports::ImportReport;
+use hostd_state::jobs::imports::ImportReport;
 use hostd_vsphere::{Client, Entity, Error, Privilege, Vm};
 
 use super::faults::{Problem, SOURCE_UNSUPPORTED};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hostd_state::imports::SourceDatastore;
+use hostd_state::jobs::imports::SourceDatastore;
 use hostd_vsphere::{Datastore, DatastoreFile, Disk, Entity, Error, Privilege, Vm};
 use tokio::time::{Instant, timeout_at};
 

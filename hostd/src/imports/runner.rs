@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::units::Millis;
-use hostd_state::imports::ImportChange;
-use hostd_state::{Command, Feature, Meta, State};
+use hostd_state::jobs::imports::ImportChange;
+use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use tokio::time::sleep;
 use tracing::{Instrument as _, info_span};
@@ -57,8 +57,7 @@ impl Imports {
                 false => Vec::new(),
             };
             let expected = last.0.0 + (now.1 - last.1).as_millis() as u64;
-            let has_timers =
-                |it: &State| it.has(Feature::SteadyClock) && it.import_tick_at().is_some();
+            let has_timers = |it: &State| it.import_tick_at().is_some();
             if leads
                 && now.0.0.abs_diff(expected) > JUMP_MS
                 && self.cluster.read(has_timers)

@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use api::import_sources::ImportSourceVm;
-use hostd_state::imports::{SOURCE_CHANGED, SourceIdentity};
+use hostd_state::jobs::imports::SOURCE_CHANGED;
+use hostd_state::records::imports::SourceIdentity;
 use hostd_vsphere::{Error, Vm};
 use tokio::time::Instant;
 

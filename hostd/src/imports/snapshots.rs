@@ -1,7 +1,7 @@
 //! Takes the snapshots that the state has requested.
 
 use api::import_plans::ImportMethod;
-use hostd_state::imports::ImportReport;
+use hostd_state::jobs::imports::ImportReport;
 use hostd_vsphere::{PowerState, Vm};
 use tokio::time::sleep;
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 use api::ids::{ImportPlanId, ImportSourceId};
 use api::import_plans::{ImportMethod, SHUTDOWN_TIMEOUT_DEFAULT};
 use futures_util::future::BoxFuture;
-use hostd_state::imports::{Entry, ImportChange, ImportReport, SOURCE_RUNNING, Work};
-use hostd_state::{Fault, Feature, State};
+use hostd_state::jobs::imports::{ImportChange, ImportReport};
+use hostd_state::records::imports::{Entry, SOURCE_RUNNING, Work};
+use hostd_state::{Fault, State};
 use hostd_sys::{background, fault};
 use hostd_vsphere::{Client, PowerState, Vm, VmState};
 use tokio::time::{Instant, sleep};
@@ -202,20 +203,12 @@ impl Task {
         }
     }
 
-    /// Whether all hosts understand the reports of [`Feature::WarmImports`].
-    pub(super) fn has_level(&self) -> bool {
-        self.imports.cluster.read(|it| it.has(Feature::WarmImports))
-    }
-
     pub(super) fn session(&self) -> Result<Session, Problem> {
         self.imports.session(self.source)
     }
 
     /// Reads the source VM, and reports if it has moved in the inventory.
     pub(super) async fn locate(&mut self, session: &Session) -> Result<Vm, Problem> {
-        if !self.has_level() {
-            return identity::find(&session.client, &self.entry.source).await;
-        }
         let has_copy = self.entry.vm.is_some();
         // An export has no readable descriptors, and a rollback starts even a changed source.
         let compares = self.method != ImportMethod::Export && self.job.work != Work::StartSource;

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
-use hostd_state::imports::{ImportReport, SOURCE_CHANGED, SourceUsage};
+use hostd_state::jobs::imports::{ImportReport, SOURCE_CHANGED};
+use hostd_state::records::imports::SourceUsage;
 use hostd_vsphere::{Disk, PowerState, Snapshot, Vm, VmState, in_background};
 use tokio::time::{Instant, sleep};
 
@@ -193,7 +194,7 @@ impl Task {
             _ => None,
         };
         let shown = self.entry.source_problem.as_ref().map(|it| &it.code);
-        if self.has_level() && shown != problem.as_ref().map(|it| &it.code) {
+        if shown != problem.as_ref().map(|it| &it.code) {
             // Without quorum, the next round reports it.
             let _ = self.report(ImportReport::Watched { problem }).await;
         }

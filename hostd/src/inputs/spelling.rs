@@ -10,7 +10,7 @@ use api::security_groups::SecurityRule;
 use api::system::NetworkSettings;
 use api::{ApiError, spelling, ssh_keys};
 use hostd_cluster::tls::files::{repair_authorities, repair_key};
-use hostd_state::sdn::RULES_MAX;
+use hostd_state::transitions::sdn::RULES_MAX;
 use serde_json::Value;
 
 /// The fields whose keys are chosen by users, and so say nothing about their values.

@@ -6,13 +6,14 @@
 //! <AES-256-GCM of the content, and its tag>
 //! ```
 //! The second line is how Argon2id makes a key of the passphrase, and is authenticated with the content: the API's authority as a line of JSON,
-//! then the state as in `hostd_state::snapshot`. Length and SHA-256 are there to tell damage from a wrong passphrase; they prove nothing.
+//! then the state as in `hostd_state::apply::snapshot`. Length and SHA-256 are there to tell damage from a wrong passphrase; they prove nothing.
 
 use api::joining::Authority;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use hostd_state::{State, snapshot};
+use hostd_state::State;
+use hostd_state::apply::snapshot;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 

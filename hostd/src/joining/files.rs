@@ -14,7 +14,7 @@ use api::ids::HostId;
 use api::joining::{Authority, Invitation, Member};
 use api::users::Secret;
 use hostd_state::State;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use hostd_sys::durable::{self, write_private};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

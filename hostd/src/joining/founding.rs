@@ -14,7 +14,7 @@ use api::units::Millis;
 use api::users::AuditRecord;
 use api::{ApiError, ErrorCode};
 use futures_util::future::join_all;
-use hostd_state::joining::listed;
+use hostd_state::transitions::joining::listed;
 use hostd_state::{Meta, State};
 use hostd_sys::tasks::spawn_blocking;
 use tracing::info;

@@ -30,8 +30,8 @@ use api::names::Name;
 use api::units::Millis;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
-use hostd_state::level::LEVEL;
-use hostd_state::{State, joining};
+use hostd_state::State;
+use hostd_state::apply::level::LEVEL;
 use hostd_sys::background;
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
@@ -134,7 +134,7 @@ fn own(state: &State, host: HostId) -> Vec<String> {
     let networks = networks.map(|network| format!("network `{}`", network.name));
     let others = state.hosts().filter(|other| other.id != host);
     let others = others.map(|other| format!("peer host `{}`", other.name));
-    let things = joining::belongings(state, host).into_iter();
+    let things = hostd_state::transitions::joining::belongings(state, host).into_iter();
     things.chain(networks).chain(others).collect()
 }
 
@@ -212,7 +212,7 @@ impl Joining {
     /// What the cluster's list of hosts must show beside this one.
     fn code(&self, asked: &Asked) -> String {
         let joiner = &self.shared.joiner;
-        joining::code(joiner.host, &joiner.key, &token::hash(&asked.claim))
+        hostd_state::records::hosts::code(joiner.host, &joiner.key, &token::hash(&asked.claim))
     }
 
     /// Asks from now on, until it is let in or [`Joining::cancel`]led. Refuses if this host has anything of its own.
@@ -266,7 +266,10 @@ impl Joining {
         }
         Err(ApiError::new(
             ErrorCode::InUse,
-            format!("this host has {}", joining::listed(&own)),
+            format!(
+                "this host has {}",
+                hostd_state::transitions::joining::listed(&own)
+            ),
             "only an empty host can join a cluster: delete these resources first, or reinstall the host",
         ))
     }
@@ -353,7 +356,10 @@ impl Joining {
         let Pace { waiting, refused } = joiner.pace;
         let own = joiner.cluster.read(|state| own(state, joiner.host));
         if !own.is_empty() {
-            let cause = format!("this host has {}", joining::listed(&own));
+            let cause = format!(
+                "this host has {}",
+                hostd_state::transitions::joining::listed(&own)
+            );
             let next = "only an empty host can join; delete these resources and the join continues";
             return Err((condition("not_empty", cause, next), waiting));
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::ApiError;
 use api::encryption::KeyServer;
-use hostd_state::encryption::ClusterKeyRecord;
+use hostd_state::records::encryption::ClusterKeyRecord;
 use hostd_storage::keyring::ClusterKey;
 use hostd_sys::background;
 

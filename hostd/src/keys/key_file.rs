@@ -9,7 +9,7 @@
 use api::encryption::KeyFile;
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
-use hostd_state::encryption::{DataKeyId, KeyLabel};
+use hostd_state::records::encryption::{DataKeyId, KeyLabel};
 use hostd_storage::keyring::ClusterKey;
 use zeroize::Zeroizing;
 

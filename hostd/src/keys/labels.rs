@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api::encryption::HostKeys;
 use api::units::Millis;
-use hostd_state::encryption::{EncryptionChange, LabelChange};
+use hostd_state::transitions::encryption::{EncryptionChange, LabelChange};
 use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use vmm::crypt::Key;

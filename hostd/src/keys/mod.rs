@@ -22,7 +22,7 @@ use api::encryption::KeyServer;
 use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
-use hostd_state::encryption::ClusterKeyRecord;
+use hostd_state::records::encryption::ClusterKeyRecord;
 use hostd_storage::keyring::{ClusterKey, Keyring};
 use tokio::sync::{Mutex, Notify, watch};
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 use api::encryption::{KeyFile, KeyServerSet};
 use api::units::Millis;
 use api::{ApiError, ErrorCode};
-use hostd_state::encryption::{ClusterKeyRecord, EncryptionChange};
-use hostd_state::{Command, Meta, State};
+use hostd_state::State;
+use hostd_state::records::encryption::ClusterKeyRecord;
+use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_storage::keyring::ClusterKey;
 use tokio::sync::MutexGuard;
 use zeroize::Zeroizing;
@@ -27,15 +28,11 @@ pub(crate) struct Request<'a> {
 }
 
 impl Keys {
-    /// Starts a request. Fails on a witness, without quorum, and beside hosts of older versions.
+    /// Starts a request. Fails on a witness, and without quorum.
     pub(crate) async fn request(&self) -> Result<Request<'_>, ApiError> {
         self.cluster.read(|state| self.refuse_on_witness(state))?;
         let changing = self.changing.lock().await;
         self.cluster.linearizable().await?;
-        // All changes need the same cluster level.
-        let change = EncryptionChange::ServerRemoved;
-        let command = Command::Encryption { change };
-        (self.cluster).read(|state| state.understood(&Meta::default(), &command))?;
         Ok(Request {
             keys: self,
             catalog: self.cluster.read(Catalog::of),

@@ -2,7 +2,7 @@
 
 use api::encryption::KeyServer;
 use api::units::Millis;
-use hostd_state::encryption::ClusterKeyRecord;
+use hostd_state::records::encryption::ClusterKeyRecord;
 use hostd_storage::keyring::ClusterKey;
 
 use super::{KeyError, verified};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api::units::Millis;
-use hostd_state::{Command, Feature, Meta};
+use hostd_state::{Command, Meta};
 use hostd_sys::background;
 use tracing::warn;
 
@@ -14,7 +14,7 @@ pub(super) async fn run(monitor: Arc<Monitor>, mut pacer: Pacer) {
     let cluster = &monitor.cluster;
     loop {
         pacer.next().await;
-        if cluster.leader() != Some(monitor.host) || !cluster.read(|it| it.has(Feature::History)) {
+        if cluster.leader() != Some(monitor.host) || cluster.read(|it| it.is_below_floor()) {
             monitor.advance_timers().await;
             continue;
         }

@@ -11,11 +11,11 @@ use api::monitoring::{Alert, StorageCapacity};
 use api::names::Name;
 use api::pools::{Allocation, PathState};
 use api::units::Millis;
-use hostd_state::hosts::HostRecord;
-use hostd_state::pools::PoolRecord;
+use hostd_state::records::hosts::HostRecord;
+use hostd_state::records::pools::PoolRecord;
+use hostd_state::records::users::TokenRecord;
 use hostd_state::records::vms::DEVICE_STOPPED;
 use hostd_state::records::{Problem, Reason};
-use hostd_state::users::TokenRecord;
 use hostd_state::{State, VmRecord};
 use uuid::Uuid;
 
@@ -81,7 +81,6 @@ pub(super) fn evaluate(
     alerts.extend(state.vms().filter_map(left_frozen));
     alerts.extend(state.vms().filter_map(|vm| stuck(state, vm, limits, now)));
     alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
-    alerts.extend((state.vms()).filter_map(|vm| super::outdated_vmm::overlay_alert(state, vm)));
     alerts.extend(failover_capacity(state));
     alerts.extend(super::protections::alerts(state));
     alerts.extend(state.awaits_confirmation().then(unconfirmed_restore));

@@ -7,14 +7,14 @@ use api::condition::Condition;
 use api::events::Noun;
 use api::monitoring::Alert;
 use api::monitoring::Severity::{Critical, Warning};
-use api::names::Name;
 use api::units::Millis;
 use hostd_state::State;
-use hostd_state::backups::{BackupRecord, ConfigurationSchedule, ScheduleRecord, TargetRecord};
+use hostd_state::records::backups::{
+    BackupRecord, ConfigurationSchedule, ScheduleRecord, TargetRecord,
+};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use uuid::Uuid;
 
 use super::alerts::{about, alert};
 use super::thresholds::Thresholds;
@@ -38,7 +38,7 @@ pub(super) fn alerts(state: &State, limits: &Thresholds, now: Millis) -> Vec<Ale
         let Condition { cause, next, .. } = target.condition.as_ref()?;
         let message = format!("a task on backup target `{}` failed: {cause}", target.name);
         let alert = alert("backup_target_failed", Warning, message, next);
-        Some(named(alert, target.id.0, &target.name))
+        Some(about(alert, Noun::BackupTarget, target.id.0, &target.name))
     });
     let missing = state
         .listed_backup_targets()
@@ -62,7 +62,7 @@ fn hindered_schedules(state: &State, now: Millis) -> impl Iterator<Item = Alert>
         let Condition { cause, next, .. } = state.schedule_view(it, now).condition?;
         let message = format!("schedule `{}`: {cause}", it.spec.name);
         let alert = alert("schedule_missed", Warning, message, &next);
-        Some(named(alert, it.id.0, &it.spec.name))
+        Some(about(alert, Noun::Schedule, it.id.0, &it.spec.name))
     })
 }
 
@@ -103,7 +103,7 @@ fn missing(state: &State, target: &TargetRecord) -> Option<Alert> {
     let hint = "restore the repository from a newer copy; to accept the loss, remove any \
                 protection from these backups and rescan the target";
     let alert = alert("backup_missing", Critical, message, hint);
-    Some(named(alert, target.id.0, &target.name))
+    Some(about(alert, Noun::BackupTarget, target.id.0, &target.name))
 }
 
 /// One alert for each VM and schedule whose last boot test failed.
@@ -140,7 +140,7 @@ fn failed_or_damaged(state: &State, backup: &BackupRecord) -> Option<Alert> {
     if !backup.has_failed() {
         let message = format!("backup `{}` is damaged: {cause}", backup.name);
         let alert = alert("backup_damaged", Critical, message, next);
-        return Some(named(alert, backup.id.0, &backup.name));
+        return Some(about(alert, Noun::Backup, backup.id.0, &backup.name));
     }
     let (vm, target) = (state.vm(backup.vm)?, state.backup_target(backup.target)?);
     let message = format!(
@@ -175,15 +175,12 @@ fn missed(
     };
     let message = format!("backup schedule `{}`: {cause}", schedule.spec.name);
     let alert = alert("backup_missed", Warning, message, hint);
-    Some(named(alert, schedule.id.0, &schedule.spec.name))
-}
-
-/// Released clients cannot parse a new [`Noun`], so `object_kind` stays absent.
-pub(super) fn named(alert: Alert, id: Uuid, name: &Name) -> Alert {
-    Alert {
-        object_kind: None,
-        ..about(alert, Noun::Vm, id, name)
-    }
+    Some(about(
+        alert,
+        Noun::BackupSchedule,
+        schedule.id.0,
+        &schedule.spec.name,
+    ))
 }
 
 /// Registers one series per existing VM and target. Registers nothing if there are no backups.
@@ -281,7 +278,7 @@ mod tests {
     fn a_run_that_is_overdue_or_implausibly_far_ahead_raises_an_alert() {
         let hours = |hours: u64| Millis(hours * 3_600_000);
         let schedule = json!({
-            "id": Uuid::max(), "next_run_at": hours(100), "created_at": 0, "revision": 1,
+            "id": uuid::Uuid::max(), "next_run_at": hours(100), "created_at": 0, "revision": 1,
             "spec": {"name": "nightly", "target": "nas", "timing": api::backup_schedules::BackupTiming::Interval { minutes: 24 * 60 }},
         });
         let schedule = serde_json::from_value(schedule).unwrap();
@@ -290,5 +287,6 @@ mod tests {
         assert_eq!(raised, [true, false, false, true]);
         let empty = missed(&schedule, true, OVERDUE_MS, hours(100)).unwrap();
         assert!(empty.message.ends_with("selects no VMs"));
+        assert_eq!(empty.object_kind, Some(Noun::BackupSchedule));
     }
 }

@@ -9,7 +9,7 @@ use api::ids::{HostId, PoolId};
 use api::monitoring::StorageCapacity;
 use api::pools::Medium;
 use hostd_state::State;
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
 use hostd_sys::background;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;

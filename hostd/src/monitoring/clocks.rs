@@ -47,7 +47,7 @@ impl Monitor {
         }
     }
 
-    /// A host that is unreachable or has an older version gives no reading.
+    /// A host that is unreachable gives no reading.
     async fn poll_clock(&self, host: HostId) {
         let sent = Instant::now();
         let problem = if host == self.host {

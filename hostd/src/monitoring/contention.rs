@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use api::contention::VmFigures;
 use api::ids::{PoolId, VmId, VolumeId};
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
 use hostd_state::{State, VmRecord};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -6,7 +6,7 @@ use api::monitoring::Alert;
 use api::monitoring::Severity::{Critical, Warning};
 use api::units::Millis;
 use hostd_state::State;
-use hostd_state::pools::datastore::Revocation;
+use hostd_state::records::pools::datastore::Revocation;
 
 use super::alerts::{about, alert};
 

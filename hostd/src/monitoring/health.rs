@@ -275,7 +275,7 @@ impl Monitor {
         }
     }
 
-    /// Polls the hosts that are up. A host of an older version has no report.
+    /// Polls the hosts that are up.
     pub(super) async fn health_alerts(&self, limits: &Thresholds) -> Vec<Alert> {
         let hosts: Vec<_> = self.cluster.read(|state| {
             let hosts = state.hosts().filter(|it| it.is_up() || it.id == self.host);

@@ -24,7 +24,6 @@ pub(crate) mod history;
 pub(crate) mod kinds;
 mod memory_tier;
 mod network;
-pub mod outdated_vmm;
 mod protections;
 mod provisioning;
 mod rules;
@@ -55,7 +54,7 @@ use uuid::Uuid;
 use self::capacity::Spaces;
 pub(crate) use self::health::Health;
 use self::history::{Point, Store};
-use crate::balancing::{FetchError, fetch};
+use crate::balancing::fetch;
 use crate::cluster::Cluster;
 use crate::host::Roots;
 use crate::host::SystemApi;
@@ -332,12 +331,10 @@ impl Monitor {
         spaces.retain(|host, _| *host == self.host || peers.contains(host));
         let mut reachable = BTreeSet::from([self.host]);
         for (host, reply) in peers.into_iter().zip(replies) {
-            match reply {
-                Ok(report) => drop(spaces.insert(host, report)),
-                Err(FetchError::Outdated) => {}
-                Err(_) => continue,
+            if let Ok(report) = reply {
+                spaces.insert(host, report);
+                reachable.insert(host);
             }
-            reachable.insert(host);
         }
         Survey {
             capacity: self.cluster.read(|state| capacity::list(state, &spaces)),

@@ -9,20 +9,19 @@ use api::units::Millis;
 use api::vms::VmPhase;
 use hostd_state::State;
 use hostd_state::records::Reason;
-use hostd_state::sites::{PlanRecord, SiteRecord};
+use hostd_state::records::sites::{PlanRecord, SiteRecord};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 use super::alerts::{about, advised, alert, of_condition};
-use super::backups::named;
 
 pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
     let mut alerts = Vec::from_iter(state.recovery_plans().filter_map(failed_test));
     alerts.extend(state.recovery_plans().filter_map(|it| blocked(state, it)));
     for site in state.sites() {
         let all = unreachable(site).into_iter().chain(impaired(state, site));
-        alerts.extend(all.map(|it| named(it, site.id.0, &site.name)));
+        alerts.extend(all.map(|it| about(it, Noun::Site, site.id.0, &site.name)));
     }
     for record in state.replicas().filter(|it| !it.receiving.is_released) {
         let replica = state.replica_view(record, now);
@@ -44,7 +43,7 @@ pub(super) fn alerts(state: &State, now: Millis) -> Vec<Alert> {
         }));
         alerts.extend(all.into_iter().map(|it| match phase {
             Some(_) => about(it, Noun::Vm, replica.vm.0, &replica.name),
-            None => named(it, replica.vm.0, &replica.name),
+            None => about(it, Noun::Replica, replica.vm.0, &replica.name),
         }));
     }
     alerts
@@ -59,14 +58,14 @@ fn blocked(state: &State, plan: &PlanRecord) -> Option<Alert> {
         message,
         Reason::PlanProblem,
     );
-    Some(named(alert, plan.id.0, name))
+    Some(about(alert, Noun::RecoveryPlan, plan.id.0, name))
 }
 
 fn failed_test(plan: &PlanRecord) -> Option<Alert> {
     let (name, error) = (&plan.spec.name, plan.test_failure()?);
     let message = format!("the last test of recovery plan `{name}` did not pass: {error}");
     let alert = advised("recovery_test_failed", Warning, message, Reason::TestFailed);
-    Some(named(alert, plan.id.0, name))
+    Some(about(alert, Noun::RecoveryPlan, plan.id.0, name))
 }
 
 fn unreachable(site: &SiteRecord) -> Option<Alert> {

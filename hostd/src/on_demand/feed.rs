@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use api::ids::VolumeId;
 use api::units::Bytes;
 use hostd_state::Fault;
-use hostd_state::volumes::on_demand::OnDemand;
+use hostd_state::records::volumes::on_demand::OnDemand;
 use tracing::{info, warn};
 use vmm::disk::on_demand::wire::IN_FLIGHT_MAX;
 
@@ -251,7 +251,7 @@ mod tests {
 
     use api::ids::{BackupId, VmId};
     use futures_util::future::BoxFuture;
-    use hostd_state::volumes::on_demand::Origin;
+    use hostd_state::records::volumes::on_demand::Origin;
 
     use super::*;
 

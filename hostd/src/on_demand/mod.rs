@@ -25,8 +25,8 @@ use std::sync::Arc;
 use api::ids::HostId;
 use api::volumes::VolumePhase;
 use hostd_state::State;
-use hostd_state::volumes::VolumeRecord;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::records::volumes::VolumeRecord;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 
 pub use self::source::{
     BlockSource, Difference, PassError, PassReader, PassRequest, SourceError, Sources, Urgency,

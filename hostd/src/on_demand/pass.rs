@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::ids::{HostId, VmId};
-use hostd_state::imports::{CopyWork, ImportChange, PassCheckpoint, PassOrder, PassReport};
+use hostd_state::jobs::imports::{CopyWork, ImportChange, PassOrder, PassReport};
+use hostd_state::records::imports::PassCheckpoint;
 use hostd_state::{Command, Fault};
 use hostd_sys::report::chain;
 use hostd_sys::tasks::spawn;

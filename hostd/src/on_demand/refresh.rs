@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::volumes::on_demand::{OnDemand, Origin};
-use hostd_state::volumes::refresh::{BackupDisk, CopyKey};
+use hostd_state::records::volumes::on_demand::BackupDisk;
+use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
+use hostd_state::transitions::volumes::refresh::CopyKey;
 use hostd_sys::report::chain;
 use hostd_sys::tasks::spawn_blocking;
 use vmm::disk::on_demand::{MapError, PresenceMap};

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use api::ids::VmId;
 use futures_util::future::BoxFuture;
 use hostd_state::Fault;
-use hostd_state::imports::{PassCheckpoint, PassOrder};
-use hostd_state::volumes::on_demand::OnDemand;
-use hostd_state::volumes::refresh::BackupDisk;
+use hostd_state::jobs::imports::PassOrder;
+use hostd_state::records::imports::PassCheckpoint;
+use hostd_state::records::volumes::on_demand::BackupDisk;
+use hostd_state::records::volumes::on_demand::OnDemand;
 
 use crate::storage::remote::Batch;
 use crate::vms::fault;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 use hostd_sys::report::chain;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{oneshot, watch};

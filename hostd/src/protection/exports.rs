@@ -18,7 +18,7 @@ use api::ids::{ExportId, HostId, ProjectId, UserId};
 use api::units::Percent;
 use api::{ApiError, ErrorCode};
 use bytes::Bytes;
-use hostd_state::exports::{Source, Subject};
+use hostd_state::jobs::exports::{Source, Subject};
 use hostd_state::{Fault, Idempotency};
 use hostd_sys::Upload;
 use hostd_sys::tasks::spawn;

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use api::ids::{HostId, PoolId, VmId, VolumeId};
-use hostd_state::backups::Definition;
-use hostd_state::backups::definition::Unreadable;
+use hostd_state::jobs::backups::Definition;
+use hostd_state::jobs::backups::definition::Unreadable;
 use hostd_state::{Fault, State};
 use tokio::sync::Mutex;
 use tokio::time::Instant;

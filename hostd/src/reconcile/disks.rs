@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::ids::{VmId, VolumeId};
 use futures_util::future::join_all;
 use hostd_state::Fault;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 
 use super::Agreed;
 use crate::storage::Volumes;

@@ -13,8 +13,8 @@ use api::image_transfers::{Checksum, NfsPath};
 use api::images::ImagePhase;
 use api::units::Percent;
 use futures_util::TryStreamExt;
-use hostd_state::image_transfers::Download;
-use hostd_state::images::ImageRecord;
+use hostd_state::records::images::Download;
+use hostd_state::records::images::ImageRecord;
 use hostd_state::{Command, Fault, Report};
 use hostd_sys::background;
 use hostd_sys::sightings::Sightings;
@@ -209,7 +209,7 @@ impl ImageTransfers {
         let command = match pulled {
             Ok(found) => {
                 info!(%image, "image downloaded");
-                Found::ready(found, image).for_level(self.cluster.read(|state| state.level()))
+                Found::ready(found, image)
             }
             Err(fault) => {
                 background::failed(&fault.cause);

@@ -8,13 +8,12 @@ use std::time::Duration;
 use api::ids::{HostId, ImageId};
 use api::images::ImagePhase;
 use api::units::Percent;
-use hostd_state::hosts::HostRecord;
-use hostd_state::images::{ImageCopy, ImageRecord};
+use hostd_state::records::hosts::HostRecord;
+use hostd_state::records::images::{ImageCopy, ImageRecord};
 use hostd_state::{Command, Fault, Report, State};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-pub use super::aliases::ImageReconciler;
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::Promise;
@@ -150,8 +149,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for ImageLoop<A, B> {
                 Step::ReportReady(image, None) => Found::ready(None, image),
                 Step::ReportReady(image, Some(job)) => {
                     match self.backends.images.examine(image, job).await {
-                        Ok(found) => Found::ready(Some(found), image)
-                            .for_level(self.agreed.read(|state| state.level())),
+                        Ok(found) => Found::ready(Some(found), image),
                         Err(fault) => failed(image, fault),
                     }
                 }

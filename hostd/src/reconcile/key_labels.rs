@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::ids::{HostId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::State;
-use hostd_state::encryption::KeyLabel;
+use hostd_state::records::encryption::KeyLabel;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -10,7 +10,7 @@ use api::ids::{HostId, VolumeId};
 use api::names::Name;
 use api::units::Mib;
 use hostd_state::State;
-use hostd_state::moves::MoveStage;
+use hostd_state::records::volumes::moves::MoveStage;
 use tracing::warn;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};

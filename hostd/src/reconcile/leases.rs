@@ -12,7 +12,6 @@ use hostd_state::State;
 use tracing::warn;
 use vmm::lease::now_ms;
 
-pub use super::aliases::LeaseReconciler;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::Volumes;
 use crate::vms::BackendTypes;

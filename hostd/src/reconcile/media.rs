@@ -2,7 +2,7 @@
 
 use api::ids::{ImageId, VmId};
 use api::vms::VmExit;
-use hostd_state::{Command, Fault, Feature, VmReport};
+use hostd_state::{Command, Fault, VmReport};
 use tracing::info;
 
 use super::vms::VmLoop;
@@ -38,7 +38,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             end,
             VmReport::Ended(VmExit::GuestReset | VmExit::GuestPowerOff)
         );
-        if !by_guest || !self.agreed.read(|state| state.has(Feature::GuestEject)) {
+        if !by_guest {
             return Ok(());
         }
         for (drive, image) in self.backends.launcher.ejected(vm) {

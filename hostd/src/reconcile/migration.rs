@@ -4,7 +4,7 @@
 //!   source daemon ── tunnel 0: immutable local files, then READY back ── destination daemon
 //!   source VMM ───── 1 to 9 more tunnels, as sockets (`peers::streams`) ── destination VMM
 //! ```
-//! The replicated state decides who runs the guest (`hostd_state::vms::migration`). The VM
+//! The replicated state decides who runs the guest (`hostd_state::transitions::vms::migration`). The VM
 //! reconciler kills whichever process is left over.
 
 mod cold;
@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::{HostId, TaskId, VmId};
-use hostd_state::vms::migration::{Duty, MigrationReport};
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
 use tracing::{Instrument as _, warn};

@@ -21,10 +21,9 @@ pub use self::set::{Reconcilers, once};
 use crate::cluster::ProposeError;
 pub use crate::loops::Agreed;
 use crate::loops::table::REPAIR as IDLE;
-pub use crate::vms::{BackendTypes, Hands, HostBackends, MigratingBackends};
+pub use crate::vms::{BackendTypes, HostBackends, MigratingBackends};
 use crate::workers::Workers;
 
-mod aliases;
 pub(crate) mod checkpoints;
 mod datastores;
 pub(crate) mod definitions;

@@ -1,4 +1,4 @@
-//! Carries out volume moves; [`hostd_state::moves`] describes the protocol.
+//! Carries out volume moves; [`hostd_state::transitions::moves`] describes the protocol.
 //!
 //! The daemon copies the files that do not change. The process of a running VM mirrors the head
 //! file. An interrupted copy starts over as a new attempt.
@@ -14,12 +14,13 @@ use api::pools::{PoolKind, PoolPhase};
 use api::units::Percent;
 use api::vms::VmPhase;
 use futures_util::TryFutureExt as _;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::moves::mark::MoveMark;
-use hostd_state::moves::{Move, MoveReport, MoveStage};
 use hostd_state::records::Reason;
-use hostd_state::space::Storage;
-use hostd_state::{Command, Fault, Feature, State};
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::records::space::Storage;
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::records::volumes::moves::{Move, MoveStage};
+use hostd_state::transitions::moves::MoveReport;
+use hostd_state::{Command, Fault, State};
 use hostd_sys::background;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -80,7 +81,7 @@ fn plan(state: &State, id: VolumeId, moving: &Move, rekey: Option<Rekey>) -> Opt
         volume: (moving.from != moving.to || rekey.is_some()).then_some((files, moving.from)),
         vm_files: vm
             .zip(vm_files)
-            .map(|(vm, from)| (kept(VmFiles::of(state, vm)), from.pool)),
+            .map(|(vm, from)| (kept(VmFiles::of(vm)), from.pool)),
         to: moving.to,
         rekey,
     })
@@ -291,7 +292,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
     /// is not reported yet.
     async fn check_destination(&self, id: VolumeId, moving: &Move) -> Result<(), Fault> {
         let target = self.agreed.read(|state| {
-            let is_due = moving.attempt.number == 0 && state.has(Feature::HeldVolumes);
+            let is_due = moving.attempt.number == 0;
             state.second_copy_id(state.volume(id).filter(|_| is_due)?)
         });
         if let Some(stored) = target
@@ -310,10 +311,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
             return Ok(());
         }
         let cause = "the destination has other UEFI variables or TPM state of the VM";
-        let hint = match !self.agreed.read(|it| it.has(Feature::FilesLocation)) {
-            true => "update all hosts, then follow the alert `vm_firmware_state_conflict`",
-            false => Reason::FirmwareConflict.hint(),
-        };
+        let hint = Reason::FirmwareConflict.hint();
         Err(Fault {
             reason: self.agreed.read(|it| Reason::FirmwareConflict.stored(it)),
             ..fault("move_failed", cause, hint)
@@ -338,7 +336,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
             let volume = state
                 .volume(id)
                 .filter(|it| it.moving.as_ref() == Some(moving))?;
-            let has_marks = state.has(Feature::HeldVolumes) && state.is_shared(volume);
+            let has_marks = state.is_shared(volume);
             Some((moving.from.filter(|_| has_marks)?, state.stored_id(id)))
         });
         let Some((pool, stored)) = source else {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use api::ids::{HostId, NetworkId};
 use api::networks::{NetworkKind, NetworkPhase};
-use hostd_state::networks::uplinks::HostNetworkReport;
-use hostd_state::networks::{NetworkRecord, Subnet};
+use hostd_state::records::networks::HostNetworkReport;
+use hostd_state::records::networks::NetworkRecord;
+use hostd_state::rules::networks::Subnet;
 use hostd_state::{Command, Fault, Report, State};
 use hostd_sys::lock;
 use tracing::{info, warn};
 
-pub use super::aliases::NetworkReconciler;
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::network::{Guest, Links, NetworkPlan, PlanKind, PortSpec};

@@ -3,7 +3,7 @@
 
 use api::ids::VmId;
 use hostd_state::records::vms::DEVICE_STOPPED;
-use hostd_state::{Command, Feature, State, VmRecord, VmReport};
+use hostd_state::{Command, VmRecord, VmReport};
 use hostd_vms::{Incidents, Launcher, rtc};
 
 use super::vms::VmLoop;
@@ -21,11 +21,9 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             let Some(record) = state.vm(vm).filter(is_current) else {
                 return Vec::new();
             };
-            let offset = offset.filter(|seconds| {
-                state.has(Feature::MachineTypes)
-                    && rtc::has_moved(record.rtc_offset_seconds, *seconds)
-            });
-            let mut reports = incident_reports(state, record, incidents);
+            let offset =
+                offset.filter(|seconds| rtc::has_moved(record.rtc_offset_seconds, *seconds));
+            let mut reports = incident_reports(record, incidents);
             reports.extend(offset.map(VmReport::RtcOffset));
             reports
         })
@@ -48,8 +46,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     }
 }
 
-fn incident_reports(state: &State, vm: &VmRecord, incidents: Incidents) -> Vec<VmReport> {
-    if !state.has(Feature::Incidents) || !vm.accepts_incidents() {
+fn incident_reports(vm: &VmRecord, incidents: Incidents) -> Vec<VmReport> {
+    if !vm.accepts_incidents() {
         return Vec::new();
     }
     let crash = incidents.crash.filter(|cause| !vm.knows_crash(cause));

@@ -1,11 +1,11 @@
-//! Removes obsolete layers and saved memory, as [`hostd_state::intents`] allows.
+//! Removes obsolete layers and saved memory, as [`hostd_state::transitions::intents`] allows.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::ids::HostId;
-use hostd_state::intents::Obsolete;
-use hostd_state::{Command, Fault, Feature};
+use hostd_state::Command;
+use hostd_state::records::intents::Obsolete;
 use tracing::{info, warn};
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
@@ -21,25 +21,12 @@ pub(super) struct ObsoleteReconciler<A, B: BackendTypes> {
     pub(super) backends: Arc<HostBackends<B>>,
 }
 
-/// All overlays and saved memory on this host's storage.
-async fn list(volumes: &impl Volumes) -> Result<Vec<Obsolete>, Fault> {
-    let (layers, states) = (volumes.overlays().await?, volumes.states().await?);
-    let layers =
-        (layers.into_iter()).map(|Overlay { volume, number }| Obsolete::Layer { volume, number });
-    let states = (states.into_iter()).map(|(vm, generation)| Obsolete::Memory { vm, generation });
-    Ok(layers.chain(states).collect())
-}
-
 impl<A: Agreed, B: BackendTypes> Reconciler for ObsoleteReconciler<A, B> {
     const NAME: &'static str = "obsolete data";
 
     async fn round(&self) -> Result<Duration, RoundError> {
         let volumes = &self.backends.volumes;
-        let has_intents = self.agreed.read(|it| it.has(Feature::Intents));
-        let candidates: Vec<Obsolete> = match has_intents {
-            true => self.agreed.read(|state| state.obsolete().collect()),
-            false => list(volumes).await?,
-        };
+        let candidates: Vec<Obsolete> = self.agreed.read(|state| state.obsolete().collect());
         let (mut removed, mut again) = (Vec::new(), IDLE);
         for data in candidates {
             if !self.agreed.read(|state| state.may_remove(self.host, data)) {
@@ -60,7 +47,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for ObsoleteReconciler<A, B> {
                 Err(fault) => warn!(?data, cause = fault.cause, "could not remove obsolete data"),
             }
         }
-        if has_intents && !removed.is_empty() {
+        if !removed.is_empty() {
             self.agreed
                 .report(Command::ObsoleteRemoved { removed })
                 .await?;

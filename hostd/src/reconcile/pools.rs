@@ -8,14 +8,13 @@ use api::ids::{HostId, PoolId, TaskId, VmId};
 use api::pools::{Medium, PoolKind, PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
 use futures_util::future::join_all;
-use hostd_state::pools::PoolRecord;
-use hostd_state::pools::lvm::{DiskProgress, LvmChange};
-use hostd_state::space::StorageChange;
-use hostd_state::{Command, Fault, Feature, Report, State};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::pools::PoolRecord;
+use hostd_state::transitions::pools::lvm::{DiskProgress, LvmChange};
+use hostd_state::{Command, Fault, Report, State};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-pub use super::aliases::PoolReconciler;
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::driver::CONNECTING;
@@ -70,7 +69,7 @@ pub(super) type Alone = Mutex<BTreeMap<PoolId, Instant>>;
 
 /// What there is to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(clippy::large_enum_variant)] // The variants are a released interface.
+#[allow(clippy::large_enum_variant)] // A round plans only a few steps.
 pub enum Step {
     /// Mount it or see how it is; report if that is news.
     Ensure(WantedPool),
@@ -174,15 +173,15 @@ fn lost_for_long(alone: &Alone, want: &WantedPool, is_here: bool, now: Instant) 
     false
 }
 
-/// Fails over the VMs of a lost pool, except the `working` ones. Older hosts move all or none,
-/// and so does a shared-LUN pool, whose fence would kill the remaining VMs.
+/// Fails over the VMs of a lost pool, except the `working` ones. A shared-LUN pool moves all or
+/// none, because its fence would kill the remaining VMs.
 fn evacuation(state: &State, pool: PoolId, host: HostId, working: &[VmId]) -> Option<Command> {
     let mut vms = state.stuck_on(host, pool);
     vms.retain(|vm| !working.contains(vm));
     let fences_host = state.pool(pool)?.datastore.is_some();
     if vms.is_empty() {
         None
-    } else if working.is_empty() || fences_host || !state.has(Feature::PartialPoolLoss) {
+    } else if working.is_empty() || fences_host {
         Some(Command::PoolLost { pool, host })
     } else {
         Some(Command::PoolLostFor { pool, host, vms })
@@ -204,10 +203,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                 }
                 // Read first, so that the end of a change does not precede its measurements.
                 let disk_progress = self.backends.volumes.disk_progress(pool);
-                if let Some(mut status) = self.backends.volumes.take_status(pool) {
-                    if !self.agreed.read(|it| it.has(Feature::ThinSpace)) {
-                        status.array_free_bytes = None;
-                    }
+                if let Some(status) = self.backends.volumes.take_status(pool) {
                     let known = self.agreed.read(|state| state.pool(pool)?.status.clone());
                     if known.is_none_or(|known| differs(&known, &status)) {
                         self.agreed

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use api::ids::{HostId, VmId};
 use hostd_state::State;
-use hostd_state::balancing::Counters;
-use hostd_state::resource_pools::plan::{Allocation, cpu_demand};
+use hostd_state::rules::balancing::Counters;
+use hostd_state::rules::resource_pools::plan::{Allocation, cpu_demand};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;

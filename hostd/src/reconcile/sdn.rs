@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use api::ids::{HostId, NetworkId};
 use hostd_state::rules::vms::dropped_frames::DropLog;
-use hostd_state::sdn::{SdnChange, TUNNEL_OVERHEAD};
+use hostd_state::transitions::sdn::{SdnChange, TUNNEL_OVERHEAD};
 use hostd_state::{Command, Fault, State};
 use hostd_sys::background::{self, Loops};
 use hostd_sys::fault;

@@ -12,13 +12,12 @@ use api::ids::{HostId, TaskId, VmId};
 use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
-use hostd_state::intents::VOLUME_CHANGED;
-use hostd_state::vms::snapshots::{SnapshotAct, written};
-use hostd_state::volumes::VolumeRecord;
-use hostd_state::{Command, Fault, Feature, Report, State, VmRecord};
+use hostd_state::records::vms::snapshots::{SnapshotAct, written};
+use hostd_state::records::volumes::VolumeRecord;
+use hostd_state::transitions::intents::VOLUME_CHANGED;
+use hostd_state::{Command, Fault, Report, State, VmRecord};
 use tracing::{info, warn};
 
-pub use super::aliases::SnapshotReconciler;
 use super::{Agreed, HostBackends, Reconciler, RoundError, overlapping};
 use crate::storage::Overlays;
 use crate::storage::{Overlay, Volumes, passes};
@@ -215,10 +214,13 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
         let (report, held) = match done {
             Ok(Done::All(held)) => {
                 if act == SnapshotAct::Take
-                    && self.agreed.read(|it| it.has(Feature::Intents))
                     && let files @ 1.. = self.backends.volumes.count_kept(vm, number).await?
                 {
-                    let change = hostd_state::space::StorageChange::FirmwareKept { task, files };
+                    let change =
+                        hostd_state::apply::command::storage::StorageChange::FirmwareKept {
+                            task,
+                            files,
+                        };
                     self.agreed.report(Command::Storage { change }).await?;
                 }
                 info!(%vm, ?act, number, held, "snapshot operation completed");

@@ -8,9 +8,10 @@ use api::ids::{HostId, VolumeId};
 use api::pools::{Medium, PoolPhase};
 use api::volumes::VolumePhase;
 use futures_util::future::join_all;
-use hostd_state::pools::PoolRecord;
-use hostd_state::space::{Measurement, Storage, StorageChange};
-use hostd_state::{Command, Fault, Feature, State};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::pools::PoolRecord;
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::{Command, Fault, State};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -48,9 +49,6 @@ pub(super) struct Contents {
 
 /// The storage that `host` measures. One host measures a shared pool for all.
 fn wanted(state: &State, host: HostId) -> Vec<(Storage, Contents)> {
-    if !state.has(Feature::Space) {
-        return Vec::new();
-    }
     let measurer = |pool: &PoolRecord| {
         let mut hosts = state.hosts().filter(|it| {
             let has_access = pool.kind.host().is_none_or(|owner| owner == it.id);
@@ -145,8 +143,7 @@ impl<A: Agreed, B: BackendTypes> SpaceReconciler<A, B> {
             let is_news = measurement.is_some_and(|new| known.is_none_or(|old| differs(old, new)));
             let used = changed_volumes(state, storage, &survey.used, State::used_bytes);
             let known = |state: &State, id| Some(state.overlay_bytes(id));
-            let mut overlays = changed_volumes(state, storage, &survey.overlays, known);
-            overlays.retain(|_| state.has(Feature::Risks));
+            let overlays = changed_volumes(state, storage, &survey.overlays, known);
             (is_news || !used.is_empty() || !overlays.is_empty()).then_some(
                 StorageChange::Measured {
                     storage,
@@ -171,7 +168,7 @@ pub(super) async fn find_stray_states(
 ) -> Result<(), RoundError> {
     let pool = storage.pool();
     let since = agreed.read(|state| {
-        let is_due = state.has(Feature::FilesLocation) && state.state_pool(pool) == pool;
+        let is_due = state.state_pool(pool) == pool;
         is_due.then_some(state.revision())
     });
     let Some(since) = since else { return Ok(()) };

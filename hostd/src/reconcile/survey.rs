@@ -1,4 +1,4 @@
-//! Lists storage for the [survey](hostd_state::survey), and deletes unknown data on request.
+//! Lists storage for the [survey](hostd_state::jobs::survey), and deletes unknown data on request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,9 @@ use api::ids::HostId;
 use api::pools::PoolPhase;
 use futures_util::future::join_all;
 use hostd_state::State;
-use hostd_state::space::Storage;
-use hostd_state::survey::{Listing, SurveyChange};
+use hostd_state::jobs::survey::SurveyChange;
+use hostd_state::records::space::Storage;
+use hostd_state::records::survey::Listing;
 use tracing::{info, warn};
 
 use super::space::find_stray_states;

@@ -1,7 +1,7 @@
 //! VMs whose state goes to disk, and the files that are left of them.
 
 use api::ids::VmId;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use hostd_state::{Command, Fault, VmReport};
 use tracing::warn;
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use api::ids::{HostId, PoolId, VmId};
 use api::vms::VmPhase;
-use hostd_state::encryption::{EncryptionChange, KeyLabel, KeyOwner};
+use hostd_state::records::encryption::{KeyLabel, KeyOwner};
+use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_state::{Command, State, VmRecord};
 use tracing::{info, warn};
 

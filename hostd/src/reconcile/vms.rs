@@ -13,16 +13,15 @@ use api::networks::NetworkPhase;
 use api::pci::PciAddress;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::vms::pci_slots::ObservedDevice;
-use hostd_state::vms::plug::{Plug, PlugDevice, PlugHow};
-use hostd_state::{Command, Fault, Feature, State, VmRecord, VmReport, Want};
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::records::vms::changes::{Plug, PlugDevice, PlugHow};
+use hostd_state::records::vms::machine::ObservedDevice;
+use hostd_state::{Command, Fault, State, VmRecord, VmReport, Want};
 use hostd_sys::sightings::Sightings;
 use tracing::{info, warn};
 use vmm::control::{Device, DeviceKind};
 
 use self::steps::Step;
-pub use super::aliases::VmReconciler;
 use super::disks::{self, unlocked};
 use super::{Agreed, HostBackends, RoundError, checkpoints};
 use crate::network::Links;
@@ -219,8 +218,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         // The port is stored before the task ends, so that the device is in it at the next start.
         let has_port_to_store = |state: &State| {
             let mut plugs = state.vm(vm).into_iter().flat_map(|record| &record.plugs);
-            state.has(Feature::PciSlots)
-                && plugs.any(|plug| plug.task == task && plug.how == PlugHow::Add)
+            plugs.any(|plug| plug.task == task && plug.how == PlugHow::Add)
         };
         if fault.is_none() && self.agreed.read(has_port_to_store) {
             self.report_devices(vm, generation).await?;

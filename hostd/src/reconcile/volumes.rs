@@ -13,11 +13,10 @@ use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hostd_state::volumes::{Original, Variables, VolumeRecord};
+use hostd_state::records::volumes::{Original, Variables, VolumeRecord};
 use hostd_state::{Command, Fault, Report, State};
 use tracing::{debug, info, warn};
 
-pub use super::aliases::VolumeReconciler;
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::error::LOCKED;
@@ -212,7 +211,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
         let allocates = |it: &Step| matches!(it, Step::Create(_) | Step::Copy(_) | Step::Grow(..));
         if steps.iter().any(allocates) {
             // The request may have been accepted under a limit that was raised just before.
-            let storage = hostd_state::space::Storage::of(self.pool, self.host);
+            let storage = hostd_state::records::space::Storage::of(self.pool, self.host);
             let applied =
                 super::space::apply_overcommit(&self.agreed, &self.backends.volumes, storage);
             if let Err(fault) = applied.await {

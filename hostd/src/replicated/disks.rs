@@ -7,10 +7,9 @@ use std::time::Duration;
 use api::ids::{PoolDiskId, PoolId, TaskId};
 use api::pools::replicated::ReplicationPlanRequest;
 use hostd_state::State;
-use hostd_state::pools::replicated::plan::{self, Offers};
-use hostd_state::pools::replicated::{
-    Desired, DiskPhase, DiskRecord, HostAddress, ReplicationChange, Stage,
-};
+use hostd_state::records::pools::replicated::{Desired, DiskPhase, DiskRecord, Stage};
+use hostd_state::transitions::pools::replicated::plan::{self, Offers};
+use hostd_state::transitions::pools::replicated::{HostAddress, ReplicationChange};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn;
 use tokio::task::JoinHandle;

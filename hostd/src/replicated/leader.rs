@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::units::Millis;
-use hostd_state::pools::replicated::{CephHealth, Desired, ReplicationChange, Stage};
+use hostd_state::records::pools::replicated::{CephHealth, Desired, Stage};
+use hostd_state::transitions::pools::replicated::ReplicationChange;
 use hostd_state::{Fault, State};
 use hostd_sys::background;
 use hostd_sys::fault;
@@ -158,10 +159,6 @@ impl Replicator {
         }
         let mut is_busy = layout.stage != Stage::Serving;
         for mut change in changes {
-            if let ReplicationChange::Recovered { volumes } = &mut change {
-                let level = self.cluster.read(State::level);
-                volumes.iter_mut().for_each(|it| it.fit_level(level));
-            }
             if let ReplicationChange::Health(health) = &mut change {
                 timers.confirm(health, layout.health.as_ref(), started);
                 for host in desired.ended_stops(health, self.cluster.now()) {

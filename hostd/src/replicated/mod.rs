@@ -1,7 +1,7 @@
 //! This host's part in the replicated pool: it runs its disks, coordinates the pool while it is the
 //! leader, and answers the questions that requests depend on.
 //!
-//! `hostd_state::pools::replicated` makes the decisions, and `storage::replicated` drives Ceph.
+//! `hostd_state::transitions::pools::replicated` makes the decisions, and `storage::replicated` drives Ceph.
 
 mod disks;
 mod leader;
@@ -21,8 +21,8 @@ use api::{ApiError, ErrorCode};
 use axum::routing::get;
 use axum::{Json, Router, extract};
 use futures_util::future::join_all;
-use hostd_state::pools::replicated::ReplicationChange;
-use hostd_state::pools::replicated::plan::{Offer, Offers};
+use hostd_state::transitions::pools::replicated::ReplicationChange;
+use hostd_state::transitions::pools::replicated::plan::{Offer, Offers};
 use hostd_state::{Command, Meta};
 use hostd_sys::background::{self, Loops};
 use tokio::sync::{oneshot, watch};
@@ -149,10 +149,7 @@ impl Replicator {
             true => self.offer().await,
             false => fetch(&*self.others, host, OFFER_PATH, 2 * OFFER_TIMEOUT)
                 .await
-                .map_err(|error| match error {
-                    crate::balancing::FetchError::Outdated => "its version is older".to_owned(),
-                    other => other.to_string(),
-                })?,
+                .map_err(|error| error.to_string())?,
         };
         offer.ok_or_else(|| "a disk does not respond".to_owned())
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use api::ids::HostId;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
-use hostd_state::pools::replicated::{Desired, ReplicationChange, Stage};
+use hostd_state::records::pools::replicated::{Desired, Stage};
+use hostd_state::transitions::pools::replicated::ReplicationChange;
 use tokio::time::timeout;
 
 use super::{Replicator, on_thread};

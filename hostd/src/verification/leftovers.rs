@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::ids::TaskId;
 use api::names::Name;
 use hostd_state::State;
-use hostd_state::verification::VerificationChange;
+use hostd_state::jobs::verification::VerificationChange;
 use tokio::time::sleep;
 
 use super::{Job, TICK, Verifier};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::client::Client;
 use api::ids::{HostId, TaskId};
 use api::units::Millis;
-use hostd_state::verification::VerificationChange;
+use hostd_state::jobs::verification::VerificationChange;
 use hostd_state::{Command, Meta};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;

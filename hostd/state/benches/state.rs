@@ -15,8 +15,8 @@ use api::units::{Mib, Millis};
 use api::users::Secret;
 use api::vms::{BootSpec, DiskSpec, NicSpec, VmCreate};
 use api::volumes::VolumeCreate;
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, Report, State, VmReport};
 use uuid::Uuid;
 
@@ -258,24 +258,8 @@ fn made(number: u128, named: bool) -> [Command; 3] {
     spec.host = named.then_some(Ref::Id(host.0));
     // Pairs that are to be apart.
     spec.affinity.apart = Some(format!("pair-{}", number / 2).parse().expect("a word"));
-    spec.disks = vec![DiskSpec {
-        volume: Ref::Id(volume.0),
-        read_only: false,
-        limits: Default::default(),
-        bus: Default::default(),
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
-    }];
-    spec.nics = vec![NicSpec {
-        network: Ref::Id(network(number as u8 % NETWORKS).0),
-        mac: None,
-        limits: Default::default(),
-        model: None,
-        queues: None,
-        security: None,
-    }];
+    spec.disks = vec![DiskSpec::new(Ref::Id(volume.0))];
+    spec.nics = vec![NicSpec::new(Ref::Id(network(number as u8 % NETWORKS).0))];
     let mac = number.to_be_bytes();
     [
         Command::VolumeCreate {
@@ -291,7 +275,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         Command::VmCreate {
             vm: vm(number),
             host,
-            spec: spec.into(),
+            spec,
             macs: vec![format!(
                 "52:54:00:{:02x}:{:02x}:{:02x}",
                 mac[13], mac[14], mac[15]

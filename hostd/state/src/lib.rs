@@ -17,14 +17,11 @@
 
 pub mod apply;
 pub mod jobs;
-mod paths;
 pub mod records;
 pub mod rules;
 pub mod transitions;
 
 pub use apply::{Applied, Command};
-pub use paths::*;
 pub use records::meta::Idempotency;
-pub use records::state::Change;
 pub use records::vms::{StopMode, Want};
 pub use records::{Fault, Feature, Meta, Outcome, Refused, Report, State, VmRecord, VmReport};

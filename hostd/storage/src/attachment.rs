@@ -5,7 +5,7 @@ use std::io;
 
 use api::ids::{ImageId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use vmm::crypt::Key;
 

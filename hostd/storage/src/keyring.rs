@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use aws_lc_rs::key_wrap::{AES_256, AesKek, KeyWrap};
-use hostd_state::encryption::{KeyLabel, KeyOwner};
+use hostd_state::records::encryption::{KeyLabel, KeyOwner};
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use sha2::{Digest, Sha256};

@@ -17,9 +17,9 @@ use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::images::ImageFormat;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::volumes::ImagePart;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::records::volumes::ImagePart;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 use hostd_sys::lock as locked;
 use vmm::crypt::Key;
 
@@ -247,7 +247,8 @@ pub trait Volumes: Overlays {
     fn refresh_vm_key(
         &self,
         _vm: VmId,
-    ) -> impl Future<Output = Result<Option<hostd_state::encryption::KeyLabel>, Fault>> + Send {
+    ) -> impl Future<Output = Result<Option<hostd_state::records::encryption::KeyLabel>, Fault>> + Send
+    {
         std::future::ready(Ok(None))
     }
 

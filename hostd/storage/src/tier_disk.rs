@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::ids::PoolDiskId;
 use api::memory_tier::MemoryTierPhase;
 use api::units::Mib;
-use hostd_state::memory_tier::TierRecord;
+use hostd_state::records::memory::TierRecord;
 use hostd_sys::swap::MAPPING_PREFIX;
 use hostd_sys::{Roots, engines, text};
 use rustix::fs::OFlags;

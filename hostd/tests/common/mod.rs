@@ -15,7 +15,8 @@ use api::units::{Mib, Millis};
 use hostd::cluster::ProposeError;
 use hostd::reconcile::Agreed;
 use hostd::vms::launch::LaunchConfig;
-use hostd_state::{Command, Meta, Outcome, State, invariants, snapshot};
+use hostd_state::apply::{invariants, snapshot};
+use hostd_state::{Command, Meta, Outcome, State};
 use tokio::sync::watch;
 
 /// Agreement without a cluster: commands are applied at once.
@@ -29,11 +30,14 @@ pub struct Alone {
 
 impl Default for Alone {
     fn default() -> Self {
-        Self {
+        let alone = Self {
             state: Arc::default(),
             told: watch::Sender::new(0),
             lease: watch::Sender::new(0),
-        }
+        };
+        let level = hostd_state::apply::level::LEVEL;
+        alone.apply(Command::LevelRaise { level });
+        alone
     }
 }
 

@@ -32,13 +32,13 @@ use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
 use hostd::storage::{Images, Overlay, Overlays, Source, VolumePlan, Volumes};
 use hostd::vms::launch::UID_FIRST;
-use hostd::vms::plan::{Linked, PlannedBoot, PlannedDisk, Room, disk_id};
+use hostd::vms::plan::{Headroom, Linked, PlannedBoot, PlannedDisk, disk_id};
 use hostd::vms::{
     Launcher, NewOverlay, OpenedBoot, OpenedDisk, OpenedVm, Phase, PlugOrder, Supervisors, VmPlan,
     VmRequest,
 };
 use hostd_state::Fault;
-use hostd_state::volumes::ImagePart;
+use hostd_state::records::volumes::ImagePart;
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 use vmm::control::{Device, DeviceKind};
@@ -131,9 +131,9 @@ fn plan(volume: VolumeId) -> VmPlan {
         cpu: vmm::config::CpuModel::Host,
         on_panic: vmm::config::OnPanic::Tell,
         hyperv: false,
-        room: Room {
+        room: Headroom {
             vcpus_max: 2,
-            ..Room::default()
+            ..Headroom::default()
         },
         on_disk: None,
         reverts: 0,
@@ -412,7 +412,12 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         let file = pool.open_overlay(overlay, false).await.unwrap();
         new.push(NewOverlay { overlay, file });
     }
-    assert_eq!(supervisors.snapshot(vm, new).await, Ok(false));
+    let how = hostd_vms::Capture {
+        pause: false,
+        freeze: true,
+    };
+    let taken = supervisors.capture(vm, new, how, async { Ok(()) });
+    assert_eq!(taken.await, Ok(false));
     let devices = supervisors.devices(vm).await.unwrap();
     for overlay in overlays {
         let id = disk_id(overlay.volume);

@@ -16,7 +16,7 @@ use hostd::fake::NoHostAddress;
 use hostd::network::bridge::BridgeLinks;
 use hostd::network::netlink::Netlink;
 use hostd::network::{Guest, HostAddress, Links, NetworkPlan, PlanKind};
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 
 fn isolated(network: NetworkId, guests: Vec<Guest>) -> NetworkPlan {
     let subnet = Subnet::parse("10.77.0.0/24").unwrap();

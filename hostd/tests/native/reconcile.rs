@@ -31,17 +31,17 @@ use api::vms::{
     BootSpec, CdromSpec, DiskSpec, NicSpec, OnCrash, VmCreate, VmExit, VmPhase, VmUpdate,
 };
 use api::volumes::{Cloning, VolumeCreate, VolumePhase, VolumeUpdate};
-use hostd::fake::{self, FakeHands};
+use hostd::fake::{self, FakeBackends};
 use hostd::reconcile::{Agreed, once};
 use hostd::storage::{Images, Stored, Volumes};
 use hostd::vms::{Launcher, LocalVm, Phase};
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, Fault, State};
 use tokio::sync::watch;
 
 struct World {
     agreed: Alone,
-    hands: Arc<FakeHands>,
+    hands: Arc<FakeBackends>,
     host: HostId,
     kernel: ImageId,
     network: NetworkId,
@@ -99,7 +99,7 @@ impl World {
             host,
             spec,
         });
-        let hands = Arc::new(fake::hands());
+        let hands = Arc::new(fake::backends());
         hands.images.store(kernel, 7);
         let world = Self {
             agreed,
@@ -127,24 +127,8 @@ impl World {
             cmdline: "console=ttyS0".into(),
         };
         let spec = VmCreate {
-            disks: vec![DiskSpec {
-                volume: Ref::Id(self.volume.0),
-                read_only: false,
-                limits: Default::default(),
-                bus: Default::default(),
-                scsi_address: None,
-                queues: None,
-                on_error: Default::default(),
-                physical_sector_size: None,
-            }],
-            nics: vec![NicSpec {
-                network: Ref::Id(self.network.0),
-                mac: None,
-                limits: Default::default(),
-                model: None,
-                queues: None,
-                security: None,
-            }],
+            disks: vec![DiskSpec::new(Ref::Id(self.volume.0))],
+            nics: vec![NicSpec::new(Ref::Id(self.network.0))],
             on_crash,
             memory_max: Some(Mib(512)),
             vcpus_max: Some(4),
@@ -357,7 +341,7 @@ async fn converges(started: bool, left: Left, asked: Asked) {
         world.settle().await;
     }
     // Another daemon's hands: what ours did is forgotten, what is left is put there.
-    let hands = fake::hands();
+    let hands = fake::backends();
     hands.images.store(world.kernel, 7);
     let generation = world
         .agreed
@@ -641,19 +625,16 @@ async fn a_disc_is_put_into_a_vm_that_runs_and_taken_out() {
         assert_eq!(media(), Some(vec![None, image]));
     }
 
-    // From level 7, a disc that the guest ejects stays out when the guest reboots.
-    for (level, expected) in [(6, Some(iso)), (7, None)] {
-        world.agreed.apply(Command::LevelRaise { level });
-        let (vm, image) = (world.vm, Some(Ref::Id(iso.0)));
-        let (drive, spec) = (1, CdromSpec { image });
-        world.agreed.apply(Command::VmMediumSet { vm, drive, spec });
-        world.settle().await;
-        let launcher = &world.hands.launcher;
-        launcher.eject(vm, drive);
-        launcher.becomes(vm, hostd_vms::Phase::Ended(api::vms::VmExit::GuestReset));
-        world.settle().await;
-        assert_eq!(media(), Some(vec![None, expected]));
-    }
+    // A disc that the guest ejects stays out when the guest reboots.
+    let (vm, image) = (world.vm, Some(Ref::Id(iso.0)));
+    let (drive, spec) = (1, CdromSpec { image });
+    world.agreed.apply(Command::VmMediumSet { vm, drive, spec });
+    world.settle().await;
+    let launcher = &world.hands.launcher;
+    launcher.eject(vm, drive);
+    launcher.becomes(vm, hostd_vms::Phase::Ended(api::vms::VmExit::GuestReset));
+    world.settle().await;
+    assert_eq!(media(), Some(vec![None, None]));
 }
 
 #[tokio::test]
@@ -670,15 +651,7 @@ async fn devices_come_and_go_while_a_vm_runs() {
         task
     };
     let nic = |mac: &str| VmChange::AddNic {
-        spec: NicSpec {
-            network: Ref::Id(world.network.0),
-            mac: None,
-            limits: Default::default(),
-            model: None,
-            queues: None,
-            security: None,
-        }
-        .into(),
+        spec: NicSpec::new(Ref::Id(world.network.0)).into(),
         mac: mac.to_owned(),
     };
     let macs = || {

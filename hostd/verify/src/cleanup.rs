@@ -59,7 +59,7 @@ pub(super) async fn remove(
 ) -> Result<usize, Problem> {
     let (started, mut found) = (Instant::now(), 0);
     loop {
-        let cause = match advance(client, selected).await {
+        let cause = match clean_once(client, selected).await {
             Ok(left) if left.is_empty() => return Ok(found),
             Ok(left) => {
                 found = found.max(left.len());
@@ -76,7 +76,7 @@ pub(super) async fn remove(
 }
 
 /// Requests the next step in removing each test object, and describes those that still exist.
-pub async fn advance(
+pub async fn clean_once(
     client: &Client,
     selected: &dyn Fn(&Name) -> bool,
 ) -> Result<Vec<String>, ClientError> {

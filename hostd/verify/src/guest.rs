@@ -45,14 +45,8 @@ pub(super) async fn disk(
     let timeout = run.options.timeout;
     run.client.task_wait(created.task, timeout).await?;
     Ok(DiskSpec {
-        volume: Ref::Id(created.object.id.0),
-        read_only: false,
-        limits: Default::default(),
         bus,
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
+        ..DiskSpec::new(Ref::Id(created.object.id.0))
     })
 }
 

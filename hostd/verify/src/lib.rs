@@ -25,7 +25,7 @@ use api::verification::{
     SIZE_UNIT_MIB, VerificationGroup as Group, VerificationReport, VerificationRequest,
 };
 
-pub use self::cleanup::advance as clean_once;
+pub use self::cleanup::clean_once;
 pub use self::report::{Event, row};
 use self::report::{Passed, Report, Subject};
 

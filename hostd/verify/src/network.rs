@@ -104,16 +104,12 @@ fn obstacle(network: &Network, hosts: usize) -> Option<Problem> {
 
 pub(super) fn nic(network: &Network) -> NicSpec {
     NicSpec {
-        network: Ref::Id(network.id.0),
-        mac: None,
-        limits: Default::default(),
-        model: None,
-        queues: None,
         // On an overlay, anti-spoofing drops link-local traffic.
         security: Some(NicSecuritySpec {
             anti_spoofing: false,
             ..NicSecuritySpec::default()
         }),
+        ..NicSpec::new(Ref::Id(network.id.0))
     }
 }
 

@@ -178,18 +178,13 @@ pub(crate) async fn ask_on(
 pub(crate) async fn reply(mut control: Control, asked: u64) -> Result<Answer, ControlError> {
     loop {
         match control.next().await? {
-            // An older process answers an unknown operation with ID 0.
+            // A process answers a request that it cannot parse with ID 0.
             Message::Reply(Reply { id, outcome }) if id == asked || id == 0 => {
                 return match outcome {
                     Outcome::Result(answer) => Ok(answer),
                     Outcome::Error(refusal) => Err(ControlError::Refused(refusal)),
                 };
             }
-            // The process could not parse the request, and so does not know its ID.
-            Message::Reply(Reply {
-                id: 0,
-                outcome: Outcome::Error(refusal),
-            }) => return Err(ControlError::Refused(refusal)),
             Message::Reply(_)
             | Message::Event(
                 Event::Running

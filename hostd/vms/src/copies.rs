@@ -62,7 +62,7 @@ pub(crate) fn add_disk<'a>(
     });
     let files = [&opened.volume].into_iter().chain(&opened.below);
     let fds = files.chain([map]).map(AsFd::as_fd).collect();
-    (Operation::AddDisk(config).with_options(disk.options()), fds)
+    (Operation::AddDisk(config), fds)
 }
 
 fn silent(cause: String) -> Fault {

@@ -16,7 +16,7 @@ use vmm::disk::moving::{MoveStatus, MoveStep};
 use super::control::{ControlError, ask_with};
 use super::fault;
 use super::plan::disk_id;
-use super::refusals::shortened;
+use super::refusals::{outdated, shortened};
 
 /// A step may open or flush files on a busy server.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
@@ -43,24 +43,21 @@ pub(super) async fn step(
             ..status
         }),
         Ok(_) => Ok(MoveStatus::default()),
-        Err(error) => Err(move_fault(error, "this disk")),
+        Err(error) => Err(move_fault(error)),
     }
 }
 
 /// The code `vm_silent` means that the request can be repeated.
-pub(super) fn move_fault(error: ControlError, what: &str) -> Fault {
+pub(super) fn move_fault(error: ControlError) -> Fault {
     let next = "check the host's log, then repeat the move";
     match error {
-        ControlError::Refused(refusal) => match refusal.code {
-            RefusalCode::Malformed => fault(
-                "vmm_outdated",
-                format!("the VM runs in an older VMM version that cannot move {what}"),
-                "run `lqx vm live-upgrade` for the VM, then repeat the move",
-            ),
-            // Busy with a memory dump, for example.
-            RefusalCode::WrongState => fault("vm_silent", shortened(&refusal.message), next),
-            _ => fault("move_failed", shortened(&refusal.message), next),
-        },
+        ControlError::Refused(refusal) => {
+            outdated(&refusal).unwrap_or_else(|| match refusal.code {
+                // Busy with a memory dump, for example.
+                RefusalCode::WrongState => fault("vm_silent", shortened(&refusal.message), next),
+                _ => fault("move_failed", shortened(&refusal.message), next),
+            })
+        }
         error => fault("vm_silent", chain(&error), next),
     }
 }
@@ -83,15 +80,12 @@ pub(super) async fn merge_step(
             other => other,
         }),
         Ok(_) => Err(fault("vm_silent", "the VMM sent an invalid answer", next)),
-        Err(ControlError::Refused(refusal)) => Err(match refusal.code {
-            RefusalCode::Malformed => fault(
-                "vmm_outdated",
-                "the VM runs in an older VMM version that cannot delete snapshots",
-                "run `lqx vm live-upgrade` for the VM, then delete the snapshot again",
-            ),
-            RefusalCode::WrongState => fault("vm_silent", shortened(&refusal.message), next),
-            _ => fault("merge_failed", shortened(&refusal.message), next),
-        }),
+        Err(ControlError::Refused(refusal)) => {
+            Err(outdated(&refusal).unwrap_or_else(|| match refusal.code {
+                RefusalCode::WrongState => fault("vm_silent", shortened(&refusal.message), next),
+                _ => fault("merge_failed", shortened(&refusal.message), next),
+            }))
+        }
         Err(error) => Err(fault("vm_silent", chain(&error), next)),
     }
 }

@@ -2,11 +2,10 @@
 
 use std::iter;
 
-use api::ids::VolumeId;
 use vmm::config::VmmConfig;
 
 use crate::plan::disk_id;
-use crate::{OpenedBoot, OpenedVm, PlugOrder, VmPlan};
+use crate::{OpenedBoot, OpenedVm, VmPlan};
 
 /// Adds the keys of the opened files to a new process's configuration.
 pub(crate) fn configure(config: &mut VmmConfig, plan: &VmPlan, opened: &OpenedVm) {
@@ -19,17 +18,5 @@ pub(crate) fn configure(config: &mut VmmConfig, plan: &VmPlan, opened: &OpenedVm
     config.saved_key = opened.saved_key.clone();
     if let OpenedBoot::Firmware(files) = &opened.boot {
         config.variables_key = files.key.clone();
-    }
-}
-
-impl PlugOrder {
-    /// The encrypted volume that this order adds.
-    pub(crate) fn encrypted_volume(&self) -> Option<VolumeId> {
-        match self {
-            Self::AddDisk(disk, files) | Self::AddIncompleteDisk(disk, files, _) => {
-                files.key.is_some().then_some(disk.volume)
-            }
-            _ => None,
-        }
     }
 }

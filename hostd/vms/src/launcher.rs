@@ -9,7 +9,6 @@ use api::limits::RateLimits;
 use api::pci::PciAddress;
 use hostd_state::Fault;
 use hostd_storage::{FirmwareFiles, TpmState};
-use hostd_sys::fault;
 use tokio::sync::watch;
 use vmm::control::{Device, DeviceKind};
 use vmm::crypt::Key;
@@ -97,7 +96,6 @@ pub trait Launcher: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Raises the memory limits of VMs that an earlier release has started to those of this one.
-    /// Also notes the link states of their NICs for a live upgrade.
     /// Call it with the current state, before any operation on their disks.
     fn update_allowances(&self, _state: &hostd_state::State) {}
 
@@ -116,15 +114,12 @@ pub trait Launcher: Send + Sync + 'static {
     /// the result is meaningful for [`MoveStep::Status`]. `key` is for [`MoveStep::StartRekeyed`].
     fn move_disk(
         &self,
-        _vm: VmId,
-        _volume: VolumeId,
-        _step: MoveStep,
-        _key: Option<Key>,
-        _files: Vec<File>,
-    ) -> impl Future<Output = Result<MoveStatus, Fault>> + Send {
-        let cause = "this launcher cannot move the disks of a running VM";
-        std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
-    }
+        vm: VmId,
+        volume: VolumeId,
+        step: MoveStep,
+        key: Option<Key>,
+        files: Vec<File>,
+    ) -> impl Future<Output = Result<MoveStatus, Fault>> + Send;
 
     /// Makes a running VM release its UEFI variables and TPM state. Idempotent. After an error with
     /// the code `vm_silent` they may be closed; after any other they are open.
@@ -145,14 +140,11 @@ pub trait Launcher: Send + Sync + 'static {
     /// [`MergeStep::Start`].
     fn merge_disk(
         &self,
-        _vm: VmId,
-        _volume: VolumeId,
-        _step: MergeStep,
-        _target: Option<File>,
-    ) -> impl Future<Output = Result<MergeState, Fault>> + Send {
-        let cause = "this launcher cannot delete the snapshots of a running VM";
-        std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
-    }
+        vm: VmId,
+        volume: VolumeId,
+        step: MergeStep,
+        target: Option<File>,
+    ) -> impl Future<Output = Result<MergeState, Fault>> + Send;
 
     /// Asks how much of their block devices the VM's images use. A guest that waits for space
     /// retries at once.
@@ -167,39 +159,26 @@ pub trait Launcher: Send + Sync + 'static {
     }
 
     /// Asks how far the on-demand copies of the VM's process are.
-    fn copy_progress(
-        &self,
-        _vm: VmId,
-    ) -> impl Future<Output = Result<Vec<Progress>, Fault>> + Send {
-        std::future::ready(Ok(Vec::new()))
-    }
+    fn copy_progress(&self, vm: VmId) -> impl Future<Output = Result<Vec<Progress>, Fault>> + Send;
 
     /// Gives the VM's process a socket from which to fetch the missing blocks of a volume. It
     /// replaces the previous one.
     fn attach_copy_source(
         &self,
-        _vm: VmId,
-        _volume: VolumeId,
-        _socket: OwnedFd,
-    ) -> impl Future<Output = Result<(), Fault>> + Send {
-        let cause = "this launcher cannot copy disks on demand";
-        std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
-    }
+        vm: VmId,
+        volume: VolumeId,
+        socket: OwnedFd,
+    ) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Takes a point in time of a running VM. Returns whether its file systems were frozen.
     fn point_in_time(
         &self,
-        _vm: VmId,
-        _order: PointInTimeOrder,
-    ) -> impl Future<Output = Result<bool, Fault>> + Send {
-        let cause = "this launcher cannot take a point in time of a running VM";
-        std::future::ready(Err(fault("vmm_outdated", cause, "stop the VM first")))
-    }
+        vm: VmId,
+        order: PointInTimeOrder,
+    ) -> impl Future<Output = Result<bool, Fault>> + Send;
 
     /// The change logs of a process that has exited cleanly.
-    fn checkpoints(&self, _vm: VmId) -> Option<ClosedLogs> {
-        None
-    }
+    fn checkpoints(&self, vm: VmId) -> Option<ClosedLogs>;
 
     /// The offset from UTC to which the guest has set its clock, in seconds. It changes at most
     /// once a minute while the process runs, and is final once the process has ended.
@@ -247,40 +226,16 @@ pub trait Launcher: Send + Sync + 'static {
     /// [`Launcher::plugged`] is called. An operation that is not listed must be begun again.
     fn plug(&self, vm: VmId, task: TaskId, order: PlugOrder) -> impl Future<Output = ()> + Send;
 
-    /// Switches all disks to their overlays at one moment. Returns whether the guest's file systems
-    /// were frozen. After `vm_silent`, only [`Launcher::devices`] shows whether the disks switched.
-    fn snapshot(
-        &self,
-        vm: VmId,
-        overlays: Vec<NewOverlay>,
-    ) -> impl Future<Output = Result<bool, Fault>> + Send;
-
-    /// Like [`Self::snapshot`], but first runs `native`, which snapshots the block volumes. With
-    /// `pause`, the vCPUs are paused meanwhile, so that several disks are captured at one moment.
-    fn snapshot_with(
-        &self,
-        vm: VmId,
-        overlays: Vec<NewOverlay>,
-        pause: bool,
-        native: impl Future<Output = Result<(), Fault>> + Send,
-    ) -> impl Future<Output = Result<bool, Fault>> + Send {
-        let freeze = true;
-        self.capture(vm, overlays, Capture { pause, freeze }, native)
-    }
-
-    /// Like [`Self::snapshot_with`], but can leave the guest's file systems unfrozen.
+    /// Runs `native`, which snapshots the block volumes, and switches all other disks to their
+    /// overlays at one moment. Returns whether the guest's file systems were frozen. After
+    /// `vm_silent`, only [`Launcher::devices`] shows whether the disks switched.
     fn capture(
         &self,
         vm: VmId,
         overlays: Vec<NewOverlay>,
-        _how: Capture,
+        how: Capture,
         native: impl Future<Output = Result<(), Fault>> + Send,
-    ) -> impl Future<Output = Result<bool, Fault>> + Send {
-        async move {
-            native.await?;
-            self.snapshot(vm, overlays).await
-        }
-    }
+    ) -> impl Future<Output = Result<bool, Fault>> + Send;
 
     /// Thaws the guest's file systems, in case they were left frozen.
     fn release(&self, vm: VmId) -> impl Future<Output = ()> + Send;

@@ -62,10 +62,7 @@ pub mod supervisor;
 pub mod tools;
 mod vmm_log;
 
-mod aliases;
-
 pub use self::access::{Dump, VmProcesses};
-pub use self::aliases::{Hands, HaveVm, Opened};
 pub use self::backends::{BackendTypes, HostBackends, MigratingBackends};
 pub use self::launcher::{Launcher, PlugOrder, PointInTimeOrder, VmRequest};
 pub use self::migration::{MigrationStatus, Migrator, SendOptions};

@@ -19,7 +19,7 @@ use rustix::fs::{FlockOperation, MemfdFlags, flock};
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tokio::net::UnixStream;
 use tracing::warn;
-use vmm::config::{Boot, DiskConfig, ExtendedConfig, MachineType, VmmConfig};
+use vmm::config::{Boot, DiskConfig, MachineType, VmmConfig};
 use vmm::control::DeviceKind;
 
 use crate::cgroup::{Cgroups, Limits};
@@ -40,7 +40,6 @@ const DISK_SLOTS: usize = 24;
 
 /// A disk of a backup.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct ReaderDisk {
     /// A blocking socket on which the daemon answers [`vmm::disk::on_demand::wire`] requests.
     pub socket: OwnedFd,
@@ -68,7 +67,6 @@ pub trait ReaderVm: Send + Sync {
 
 /// What such a VM runs.
 #[derive(Debug)]
-#[doc(hidden)] // Only for the daemon and its tests.
 pub struct ReaderGuest {
     /// A bzImage.
     pub kernel: Vec<u8>,
@@ -104,7 +102,6 @@ struct Slot {
 }
 
 /// Starts a VM without a network. Blocks for some milliseconds.
-#[doc(hidden)] // Only for the daemon and its tests.
 pub fn start(
     config: LaunchConfig,
     guest: ReaderGuest,
@@ -164,29 +161,29 @@ fn spawn(
         fds.add(&serial),
         fds.add(&status),
     ];
-    let mut vmm = ExtendedConfig::from(VmmConfig {
+    let mut vmm = VmmConfig {
         name: "reader".to_owned(),
         memory_mib: guest.memory_mib,
         machine: MachineType::Q35Lqx4,
         rng: true,
         output_fd: Some(fds.add(&output)),
         vsock_fd: Some(fds.add(&vsock)),
+        scratch_mib: SCRATCH_MIB,
         ..VmmConfig::least(boot, basics)
-    });
-    vmm.options.scratch_mib = SCRATCH_MIB;
+    };
     let named = |serial: &str, fd| DiskConfig {
         serial: serial.to_owned(),
         ..DiskConfig::raw(serial, fd)
     };
-    vmm.base.disks.push(DiskConfig {
+    vmm.disks.push(DiskConfig {
         read_only: true,
         ..named(guest.programs.1, fds.add(&guest.programs.0))
     });
     for (index, disk) in disks.iter().enumerate() {
         let name = format!("{}{index}", guest.serial_prefix);
         let place = (1 + index % DISK_SLOTS + 32 * (index / DISK_SLOTS)) as u8;
-        (vmm.base.pci_slots).insert(DeviceKind::Disk.key(&name), place);
-        vmm.base.disks.push(DiskConfig {
+        vmm.pci_slots.insert(DeviceKind::Disk.key(&name), place);
+        vmm.disks.push(DiskConfig {
             size_bytes: Some(disk.size_bytes),
             ..named(&name, fds.add(&disk.socket))
         });

@@ -52,24 +52,14 @@ pub(super) fn save_fault(refusal: &Refusal) -> Fault {
     fault(code, shortened(&refusal.message), next)
 }
 
-/// A process from before encryption cannot parse a request with a key.
-pub(super) fn key_fault(refusal: &Refusal, has_key: bool) -> Option<Fault> {
-    (has_key && matches!(refusal.code, RefusalCode::Malformed)).then(|| {
+/// The fault for a request that the process cannot parse. A process can outlive several live
+/// updates of its host, and has done nothing when it refuses in this way.
+pub(super) fn outdated(refusal: &Refusal) -> Option<Fault> {
+    (refusal.code == RefusalCode::Malformed).then(|| {
         fault(
             "vmm_outdated",
-            "the VM runs in an older VMM version that does not support encryption",
-            "run `lqx vm live-upgrade` for the VM, then try again",
-        )
-    })
-}
-
-/// A process from before 0.6.0 cannot parse a request that disconnects a NIC.
-pub(super) fn link_fault(refusal: &Refusal, disconnects: bool) -> Option<Fault> {
-    (disconnects && refusal.code == RefusalCode::Malformed).then(|| {
-        fault(
-            "vmm_outdated",
-            "the VM runs in an older VMM version that cannot disconnect a NIC",
-            "run `lqx vm live-upgrade` for the VM or restart it, then try again",
+            "the VM runs in an older VMM version that does not support this operation",
+            "run `lqx vm live-upgrade` for the VM, or migrate or restart it, then try again",
         )
     })
 }

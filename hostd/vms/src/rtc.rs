@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use api::units::Millis;
 use api::vms::RTC_OFFSET_MAX_SECONDS;
-use hostd_state::backups::ZoneRules;
+use hostd_state::records::backups::ZoneRules;
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 

@@ -115,6 +115,7 @@ impl Seed {
                 queues: None,
                 on_error: Default::default(),
                 physical_sector_size: None,
+                identity: Default::default(),
                 scsi_address: None,
             }),
         }

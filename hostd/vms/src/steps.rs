@@ -6,8 +6,7 @@ use std::time::Duration;
 use api::ids::{HostId, TaskId, VmId};
 use api::units::Millis;
 use api::vms::{VmExit, VmPhase};
-use hostd_state::vms::order;
-use hostd_state::vms::plug::Plug;
+use hostd_state::records::vms::changes::Plug;
 use hostd_state::{Fault, State, StopMode, VmReport, Want};
 use hostd_sys::sightings::Sightings;
 
@@ -104,7 +103,8 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedVm> {
     let here = state
         .vms()
         .filter(|vm| vm.host == host || left.contains(&vm.id));
-    let here = order::sorted(state, here.map(|vm| vm.id).collect());
+    let here =
+        hostd_state::rules::vms::failover::in_restart_order(state, here.map(|vm| vm.id).collect());
     let here = here.into_iter().filter_map(|vm| state.vm(vm));
     here.map(|vm| WantedVm {
         vm: vm.id,
@@ -304,7 +304,7 @@ fn plug_step(want: &WantedVm, generation: u64, have: &LocalVm) -> Option<Step> {
 mod tests {
     use super::*;
     use api::ids::VolumeId;
-    use hostd_state::vms::plug::{PlugDevice, PlugHow};
+    use hostd_state::records::vms::changes::{PlugDevice, PlugHow};
     use hostd_sys::fault;
 
     const NOW: Millis = Millis(1_000_000);

@@ -57,7 +57,7 @@ use super::migration::MigrationStatus;
 use super::output::Outputs;
 use super::plan::disk_id;
 use super::processes::LocalProcesses;
-use super::refusals::{key_fault, link_fault, plug_fault};
+use super::refusals::{outdated, plug_fault};
 use super::{
     Launcher, LocalVm, NewOverlay, OpenedVm, Phase, PlugOrder, Saving, VmPlan, VmRequest, fault,
 };
@@ -496,10 +496,8 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
         }
         let pid = entry.process.as_ref().map_or(0, |process| process.pid);
         entry.plugs.insert(task, None);
-        let disconnects = matches!(&order, PlugOrder::AddNic(nic, _) | PlugOrder::LimitNic(nic) if nic.disconnected);
         while entry.plugging.try_join_next().is_some() {}
         entry.plugging.spawn(async move {
-            let encrypted = order.encrypted_volume();
             if let Err(fault) = shared.allow_order(vm, &order) {
                 return shared.update(vm, |entry| drop(entry.plugs.insert(task, Some(Err(fault)))));
             }
@@ -516,9 +514,7 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
             let outcome = match done {
                 Ok(()) => Some(Ok(())),
                 Err(ControlError::Refused(refusal)) => {
-                    let outdated = key_fault(&refusal, encrypted.is_some());
-                    let outdated = outdated.or_else(|| link_fault(&refusal, disconnects));
-                    Some(Err(outdated.unwrap_or_else(|| plug_fault(&refusal))))
+                    Some(Err(outdated(&refusal).unwrap_or_else(|| plug_fault(&refusal))))
                 }
                 Err(error) => {
                     // Whether it was done is not known: it is looked again.
@@ -540,11 +536,6 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
             // A disk that came, or got other limits, has only its own.
             entry.limits.clear();
         }
-    }
-
-    async fn snapshot(&self, vm: VmId, overlays: Vec<NewOverlay>) -> Result<bool, Fault> {
-        self.snapshot_with(vm, overlays, false, async { Ok(()) })
-            .await
     }
 
     async fn capture(
@@ -687,8 +678,7 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             add.key = opened.key.clone();
             let below = opened.below.iter().map(AsFd::as_fd);
             let fds: Vec<_> = iter::once(opened.volume.as_fd()).chain(below).collect();
-            let add = Operation::AddDisk(add).with_options(disk.options());
-            ask_with(path, add, &fds, PLUG_WITHIN).await
+            ask_with(path, Operation::AddDisk(add), &fds, PLUG_WITHIN).await
         }
         PlugOrder::AddIncompleteDisk(disk, opened, map) => {
             let (add, fds) = crate::copies::add_disk(&disk, &opened, &map);
@@ -698,7 +688,7 @@ async fn plug(path: &Path, pid: u32, order: PlugOrder) -> Result<(), ControlErro
             let vhost = vhost(&nic)?;
             let add = Operation::AddNic(nic.config(&vec![0; tap.len()], &vec![0; vhost.len()]));
             let fds: Vec<_> = tap.iter().chain(&vhost).map(AsFd::as_fd).collect();
-            ask_with(path, add.with_options(nic.options()), &fds, PLUG_WITHIN).await
+            ask_with(path, add, &fds, PLUG_WITHIN).await
         }
         PlugOrder::AddPci {
             address,

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use hostd_sys::jail::{self, JailConfig, Landlocked};
 use serde::{Deserialize, Serialize};
-use vmm::config::ExtendedConfig;
+use vmm::config::VmmConfig;
 use vmm::control::ExitReason;
 
 /// Where the configuration document is.
@@ -29,7 +29,7 @@ pub struct ChildConfig {
     /// How to lock itself in.
     pub jail: JailConfig,
     /// What to run then.
-    pub vmm: ExtendedConfig,
+    pub vmm: VmmConfig,
 }
 
 /// Why the child did not get as far as running its machine.
@@ -86,7 +86,7 @@ fn run() -> Result<ExitReason, ChildError> {
         return Err(ChildError::NoGo);
     }
     drop(gate);
-    Ok(vmm::run_extended(config.vmm))
+    Ok(vmm::run(config.vmm))
 }
 
 /// Returns whether the daemon still lives. Must follow the change of user, which undoes the tie.

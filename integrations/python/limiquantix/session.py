@@ -2,6 +2,7 @@
 
 import os
 import ssl
+from importlib import metadata
 from typing import Any
 from urllib.parse import quote
 
@@ -56,7 +57,12 @@ def sign_in(
     fields = {"name": user, "password": password, "code": code, "provider": provider}
     body = {name: value for name, value in fields.items() if value is not None}
     reply = httpx.post(
-        f"{url}/api/v1/sessions", json=body, auth=Retries(), verify=context, timeout=TIMEOUT
+        f"{url}/api/v1/sessions",
+        json=body,
+        headers=_headers(None),
+        auth=Retries(),
+        verify=context,
+        timeout=TIMEOUT,
     )
     return _client(url, context, _checked(reply).json()["secret"], project)
 
@@ -85,10 +91,21 @@ def _client(url: str, context: ssl.SSLContext, token: str, project: str | None) 
         "base_url": url,
         "verify_ssl": context,
         "timeout": TIMEOUT,
-        "headers": {"lqx-project": quote(project, safe="")} if project else {},
+        "headers": _headers(project),
         "httpx_args": {"auth": Retries()},
     }
     return _Client(token=token, raise_on_unexpected_status=True, **settings)
+
+
+def _headers(project: str | None) -> dict[str, str]:
+    try:
+        version = metadata.version("limiquantix")
+    except metadata.PackageNotFoundError:
+        version = "source"
+    headers = {"User-Agent": f"limiquantix-python/{version}"}
+    if project:
+        headers["lqx-project"] = quote(project, safe="")
+    return headers
 
 
 def _setting(value: str | None, variable: str) -> str:

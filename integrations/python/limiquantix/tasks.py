@@ -39,7 +39,11 @@ def wait(
         if isinstance(state.phase, TaskPhaseFailed):
             error = state.phase.failed.error
             raise TaskFailed(error.code.value, error.message, error.hint)
-        if state.phase.value == "succeeded":
+        if state.phase == "succeeded":
             return state
+        if state.ended_at:
+            raise TaskFailed(
+                "unknown", f"task {task_id} ended as {state.phase}", "update this client"
+            )
         if time.monotonic() >= deadline:
             raise TimeoutError(f"task {task_id} is still running after {timeout} s")

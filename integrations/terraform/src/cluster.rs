@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::ErrorCode;
 use api::client::{Client, ClientError};
 use api::endpoints::{self, Info};
 use api::users::Secret;
+use api::{ApiError, ErrorCode};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
@@ -136,14 +136,8 @@ impl Cluster {
             let path = [task];
             let poll = self.request(&endpoints::task_get.info, &path, &[("wait", "30")], None);
             let reply = self.interruptible(poll).await??;
-            let phase = serde_json::from_value(reply["phase"].clone())
-                .map_err(|error| ClientError::Protocol(error.to_string()))?;
-            match phase {
-                api::tasks::TaskPhase::Running => {}
-                api::tasks::TaskPhase::Succeeded => return Ok(()),
-                api::tasks::TaskPhase::Failed { error } => {
-                    return Err(ClientError::TaskFailed(error).into());
-                }
+            if let Some(result) = result_of(&reply) {
+                return Ok(result.map_err(ClientError::TaskFailed)?);
             }
         }
     }
@@ -207,4 +201,45 @@ fn is_transient(error: &ClientError) -> bool {
         error,
         ClientError::Connect { .. } | ClientError::Broken(_) | ClientError::Timeout(_)
     ) || matches!(error.code(), Some(RateLimited | Timeout | Unavailable))
+}
+
+/// The result of a task that has ended. A newer host can send an unknown phase or error code.
+fn result_of(task: &Value) -> Option<std::result::Result<(), ApiError>> {
+    let (phase, error) = (&task["phase"], &task["phase"]["failed"]["error"]);
+    let other = |message: &str, hint: &str| ApiError::new(ErrorCode::Internal, message, hint);
+    if phase == "succeeded" {
+        Some(Ok(()))
+    } else if error.is_object() {
+        let unknown = |_| other(text(&error["message"]), text(&error["hint"]));
+        Some(Err(
+            serde_json::from_value(error.clone()).unwrap_or_else(unknown)
+        ))
+    } else if task["ended_at"].is_number() {
+        Some(Err(other(
+            &format!("the task ended as {phase}"),
+            "update this provider",
+        )))
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::result_of;
+
+    #[test]
+    fn a_task_of_a_newer_host_is_awaited_and_keeps_its_error() {
+        assert!(result_of(&json!({"phase": "later"})).is_none());
+        assert!(
+            result_of(&json!({"phase": "later", "ended_at": 1}))
+                .unwrap()
+                .is_err()
+        );
+        let error = json!({"code": "later", "message": "the cause", "hint": "the remedy"});
+        let result = result_of(&json!({"phase": {"failed": {"error": error}}}));
+        assert_eq!(result.unwrap().unwrap_err().message, "the cause");
+    }
 }

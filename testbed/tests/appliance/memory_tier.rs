@@ -180,10 +180,8 @@ impl Fixture<'_> {
         self.await_tiered("reverted").await?;
         let (api, vm) = (&self.api, self.api.vm_get("reverted").await?.id);
         let request = SnapshotCreate {
-            name: "warm".parse()?,
             memory: true,
-            quiesce: None,
-            description: String::new(),
+            ..SnapshotCreate::new("warm".parse()?)
         };
         let taken = api.vm_snapshot_take(vm, &request).await?;
         api.task_wait(taken.task, BOOT).await?;

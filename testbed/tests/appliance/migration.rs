@@ -189,11 +189,7 @@ fn a_busy_vm_moves_between_releases_in_both_directions() -> Result<()> {
         .await?;
         fixture.migrate(0).await?;
         fixture.migrate(1).await?;
-        match older.predates_0_3() {
-            // 0.2.0 makes no offer, so each migration has three relayed streams.
-            true => ensure_streams(&fixture, "daemon", 6).await,
-            false => ensure_streams(&fixture, "kernel", 2).await,
-        }
+        ensure_streams(&fixture, "kernel", 2).await
     })
 }
 
@@ -205,12 +201,7 @@ async fn round_trips(fixture: &mut Fixture<'_>, count: usize) -> Result<()> {
             downtimes.extend(fixture.migrate(to).await?.downtime_ms);
         }
         if trip == 0 {
-            let snapshot = SnapshotCreate {
-                name: "first".parse()?,
-                memory: false,
-                quiesce: None,
-                description: String::new(),
-            };
+            let snapshot = SnapshotCreate::new("first".parse()?);
             let taken = fixture.api.vm_snapshot_take(fixture.vm, &snapshot).await?;
             fixture.api.task_wait(taken.task, secs(180)).await?;
         }
@@ -279,21 +270,18 @@ async fn evacuation(fixture: &mut Fixture<'_>) -> Result<()> {
 fn a_rolling_update_does_not_reboot_the_guest() -> Result<()> {
     lab_test_within("migration_update", secs(3600), async |lab| {
         let arguments = format!("{RAFT_ARGUMENTS} {KERNEL_ARGUMENTS}");
-        let old = Release::make(lab.folder(), "0.1.0", &arguments, false)?;
-        let new = Release::make(lab.folder(), "0.2.0", &arguments, false)?;
+        let old = Release::make(lab.folder(), "9.1.0", &arguments, false)?;
+        let new = Release::make(lab.folder(), "9.2.0", &arguments, false)?;
         let machines = lab.machines_with_firmware(3, &old.disk()?)?;
         let mut fixture = Fixture::on(lab, machines).await?;
         fixture.wait_until_eligible(0).await?;
         let lqx = Lqx::find(fixture.lab)?;
         lqx.login(fixture.lab, 0)?;
-        lqx.ends(
-            0,
-            &format!("cluster update {} --client-driven", new.uki.display()),
-        )?;
+        lqx.ends(0, &format!("cluster update {} --reboot", new.uki.display()))?;
         for appliance in fixture.lab.appliances() {
             appliance.ready(BOOT).await?;
             let health = appliance.api.health_get().await?;
-            ensure!(health.version == "0.2.0", "{health:?}");
+            ensure!(health.version == "9.2.0", "{health:?}");
         }
         fixture.workload.verify().await
     })

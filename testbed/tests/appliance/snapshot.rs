@@ -33,6 +33,7 @@ async fn in_clone(api: &Client, vm: VmId, snapshot: &str, command: &str) -> Resu
         host: None,
         pool: None,
         local: false,
+        new_disk_identities: false,
     };
     let cloned = api.vm_clone(vm, &wanted).await?;
     for task in cloned.tasks {
@@ -60,10 +61,8 @@ fn a_vm_goes_back_to_a_snapshot_of_when_it_ran() -> Result<()> {
         let name = "clean".parse()?;
         let memory = false;
         let wanted = SnapshotCreate {
-            name,
             memory,
-            quiesce: None,
-            description: String::new(),
+            ..SnapshotCreate::new(name)
         };
         let taken = api.vm_snapshot_take(vm.id, &wanted).await?;
         done(&api, taken.task).await?;
@@ -92,10 +91,8 @@ fn a_vm_goes_back_to_a_snapshot_of_when_it_ran() -> Result<()> {
         console.run(write, secs(60)).await?;
         let (name, memory) = ("warm".parse()?, true);
         let wanted = SnapshotCreate {
-            name,
             memory,
-            quiesce: None,
-            description: String::new(),
+            ..SnapshotCreate::new(name)
         };
         let taken = api.vm_snapshot_take(vm.id, &wanted).await?;
         done(&api, taken.task).await?;
@@ -172,12 +169,7 @@ fn a_snapshot_has_what_an_agent_had_written_out() -> Result<()> {
         console
             .run("sync; echo early >/data/note", secs(60))
             .await?;
-        let wanted = SnapshotCreate {
-            name: "still".parse()?,
-            memory: false,
-            quiesce: None,
-            description: String::new(),
-        };
+        let wanted = SnapshotCreate::new("still".parse()?);
         let taken = api.vm_snapshot_take(vm, &wanted).await?;
         done(&api, taken.task).await?;
         let seen = api.vm_get(vm).await?.snapshots;

@@ -59,16 +59,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
             order: vec![BootDevice::Disk(1)],
             secure_boot: false,
         };
-        request.disks.push(DiskSpec {
-            volume: "system".parse()?,
-            read_only: false,
-            limits: Default::default(),
-            bus: Default::default(),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        });
+        request.disks.push(DiskSpec::new("system".parse()?));
         let imported = "5f2c9c1e-0b1d-4b7c-9a55-6d1f0e8a7b21";
         request.uuid = Some(imported.parse()?);
         let vm = start(&api, &request).await?;

@@ -104,25 +104,10 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
             secure_boot: false,
         };
         let mut request = VmCreate::new("debian".parse()?, Mib(640), boot);
+        request.disks.push(DiskSpec::new("debian".parse()?));
         request.disks.push(DiskSpec {
-            volume: "debian".parse()?,
-            read_only: false,
-            limits: Default::default(),
-            bus: None,
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        });
-        request.disks.push(DiskSpec {
-            volume: "drive".parse()?,
-            read_only: false,
-            limits: Default::default(),
             bus: Some(DiskBus::Nvme),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
+            ..DiskSpec::new("drive".parse()?)
         });
         request.cdroms.push(CdromSpec {
             image: Some("seed".parse()?),
@@ -256,16 +241,7 @@ fn uefi_debian_boots_restarts_and_keeps_its_boot_order() -> Result<()> {
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;
-        let more = DiskSpec {
-            volume: "more".parse()?,
-            read_only: false,
-            limits: Default::default(),
-            bus: None,
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        };
+        let more = DiskSpec::new("more".parse()?);
         let begun = Instant::now();
         let added = api.vm_disk_add(vm.id, &more).await?;
         api.task_wait(added.task, secs(60)).await?;

@@ -32,8 +32,8 @@ fn arguments() -> String {
 fn update_to_a_broken_version_is_undone() -> Result<()> {
     let name = "update_to_a_broken_version_is_undone";
     lab_test_within(name, secs(2400), async |lab| {
-        let old = Release::make(lab.folder(), "0.1.0", &arguments(), false)?;
-        let broken = Release::make(lab.folder(), "0.2.0", &arguments(), true)?;
+        let old = Release::make(lab.folder(), "9.1.0", &arguments(), false)?;
+        let broken = Release::make(lab.folder(), "9.2.0", &arguments(), true)?;
         let disk = old.disk()?;
         let config = MachineConfig::new("appliance", Boot::Firmware).disk(&disk);
         let appliance = Appliance::enrol(config.start(lab.folder())?, BOOT).await?;
@@ -41,9 +41,9 @@ fn update_to_a_broken_version_is_undone() -> Result<()> {
         let lqx = Lqx::find(lab)?;
         lqx.login(lab, 0)?;
         let told = lqx.ends(1, &format!("cluster update {}", broken.uki.display()))?;
-        ensure!(told.contains("0.2.0 was not healthy there"), "{told}");
+        ensure!(told.contains("9.2.0 was not healthy there"), "{told}");
         let health = api.health_get().await?;
-        ensure!(health.version == "0.1.0" && health.ready, "{health:?}");
+        ensure!(health.version == "9.1.0" && health.ready, "{health:?}");
         Ok(())
     })
 }
@@ -54,8 +54,8 @@ fn update_to_a_broken_version_is_undone() -> Result<()> {
 fn update_of_three_hosts_by_one_command() -> Result<()> {
     let name = "update_of_three_hosts_by_one_command";
     lab_test_within(name, secs(3000), async |lab| {
-        let old = Release::make(lab.folder(), "0.1.0", &arguments(), false)?;
-        let new = Release::make(lab.folder(), "0.2.0", &arguments(), false)?;
+        let old = Release::make(lab.folder(), "9.1.0", &arguments(), false)?;
+        let new = Release::make(lab.folder(), "9.2.0", &arguments(), false)?;
         let machines = lab.machines_with_firmware(3, &old.disk()?)?;
         three_of(lab, machines).await?;
         let lqx = Lqx::find(lab)?;
@@ -67,7 +67,7 @@ fn update_of_three_hosts_by_one_command() -> Result<()> {
                 let hosts = appliance.api.host_list().await?.items;
                 let well = |host: &Host| {
                     let works = host.phase == HostPhase::Up && host.maintenance.is_none();
-                    works && host.version == "0.2.0"
+                    works && host.version == "9.2.0"
                 };
                 Ok((hosts.len() == 3 && hosts.iter().all(well)).then_some(()))
             })
@@ -75,7 +75,7 @@ fn update_of_three_hosts_by_one_command() -> Result<()> {
         }
         let again = lqx.call(&update)?;
         let told = String::from_utf8(again.stderr).context("what it says")?;
-        ensure!(told.matches("runs 0.2.0 already").count() == 3, "{told}");
+        ensure!(told.matches("runs 9.2.0 already").count() == 3, "{told}");
         Ok(())
     })
 }
@@ -135,12 +135,12 @@ fn update_while_hosts_of_two_builds_work_together() -> Result<()> {
                 initrd: None,
                 cmdline: String::new(),
             };
-            // This machine type needs the cluster level of 0.3.0.
-            vm.machine = Some(MachineType::Q35Lqx2);
+            // This machine type needs the current cluster level.
+            vm.machine = Some(MachineType::Q35Lqx5);
             let api = &lab.appliances().get(number).context("not three")?.api;
             // There is no such kernel; as long as there is an older host, nobody gets so far.
             let wanted = match number {
-                0 | 1 if older.predates_0_3() => ErrorCode::NotReady,
+                0 | 1 => ErrorCode::NotReady,
                 _ => ErrorCode::NotFound,
             };
             eventually(

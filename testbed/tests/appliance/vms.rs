@@ -60,14 +60,8 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(120)).await?;
         request.disks.push(DiskSpec {
-            volume: "web-packed".parse()?,
             read_only: true,
-            limits: Default::default(),
-            bus: Default::default(),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
+            ..DiskSpec::new("web-packed".parse()?)
         });
         request.cpu = Some(CpuModel::V2);
         request.tpm = Some(true);
@@ -159,16 +153,7 @@ fn a_vm_lives_its_whole_life() -> Result<()> {
         };
         let made = api.volume_create(&volume).await?;
         api.task_wait(made.task, secs(60)).await?;
-        let more = DiskSpec {
-            volume: "web-more".parse()?,
-            read_only: false,
-            limits: Default::default(),
-            bus: Default::default(),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        };
+        let more = DiskSpec::new("web-more".parse()?);
         let added = api.vm_disk_add(vm.id, &more).await?;
         api.task_wait(added.task, secs(60)).await?;
         let seen = console

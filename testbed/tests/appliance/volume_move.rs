@@ -57,12 +57,7 @@ fn volume_moves_with_its_snapshot_while_the_guest_writes() -> Result<()> {
 
         move_to(&api, Some(POOL)).await?;
         ensure!(on_server() == [true, false]);
-        let snapshot = SnapshotCreate {
-            name: "first".parse()?,
-            memory: false,
-            quiesce: None,
-            description: String::new(),
-        };
+        let snapshot = SnapshotCreate::new("first".parse()?);
         done(&api, api.vm_snapshot_take(vm, &snapshot).await?.task).await?;
         console.run("echo after >note; sync", secs(60)).await?;
         move_to(&api, None).await?;

@@ -89,7 +89,7 @@ fn every_file_is_in_a_layer() {
     let files = sources().into_iter().map(|(file, _)| file);
     let mut outside: Vec<_> = files.filter(|file| layer(file).is_none()).collect();
     outside.sort();
-    assert_eq!(outside, ["lib.rs", "paths.rs"]);
+    assert_eq!(outside, ["lib.rs"]);
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl Core {
         }
         // An incoming migration does this later, when it can report the progress.
         if plan.config.huge_pages.is_some() && plan.config.incoming.is_none() {
-            place::fill_in_steps(&memory, plan.config.vcpus.into()).try_for_each(|step| step)?;
+            place::fill(&memory, plan.config.vcpus.into()).try_for_each(|step| step)?;
         }
         // KVM takes some ten milliseconds to make a virtual machine and its memory slots, and mostly waits. The kernel is read in that time.
         let (made, entry) = thread::scope(|scope| {
@@ -158,7 +158,7 @@ fn create_vcpus(
     memory: &GuestMemory,
     entry: Option<Entry>,
 ) -> Result<Vec<VcpuFd>, BuildError> {
-    let mut host = host_cpu.guest_cpuid_on(&plan.config.cpu, plan.config.machine)?;
+    let mut host = host_cpu.guest_cpuid(&plan.config.cpu, plan.config.machine)?;
     cpu_dependencies::hide_incomplete(&mut host);
     let is_nested = plan.config.cpu.is_nested();
     if is_nested {
@@ -197,7 +197,7 @@ fn create_vcpus(
             },
         );
         if plan.config.hyperv {
-            hyperv::enable_for(&vcpu, plan.config.machine)?;
+            hyperv::enable(&vcpu, plan.config.machine)?;
         }
         if is_nested {
             host_cpu.expose_nesting(&mut own);

@@ -10,9 +10,10 @@ use super::going_on::{self, take_taps, take_volume};
 use super::seat::Seat;
 use super::{BuildError, Context, Core, companions};
 use crate::alarm::Alarm;
-use crate::config::{DiskConfig, MachineType, NicConfig, OnPanic};
+use crate::config::{DiskBus, DiskConfig, MachineType, NicConfig, OnPanic, ScsiController};
 use crate::control::DeviceKind;
 use crate::devices::ahci::{Ahci, Drives};
+use crate::devices::common::Controls;
 use crate::devices::pvpanic::{PanicBell, Pvpanic};
 use crate::devices::vfio::Passing;
 use crate::devices::virtio::balloon::BalloonHandle;
@@ -20,7 +21,7 @@ use crate::devices::virtio::console::Door;
 use crate::devices::virtio::input::InputKind;
 use crate::devices::virtio::mem::MemHandle;
 use crate::devices::virtio::mem::blocks::Blocks;
-use crate::devices::virtio::{self, Controls, VirtioDevice};
+use crate::devices::virtio::{self, VirtioDevice};
 use crate::devices::vnc::VncServer;
 use crate::devices::watchdog::{Watchdog, WatchdogTimer};
 use crate::disk::scratch;
@@ -103,7 +104,7 @@ impl<'a> PciDevices<'a> {
             plan,
             attached: AttachedDevices::new(),
             vfio: None,
-            scratch: Arc::new((u64::from(plan.options.scratch_mib) << 20).into()),
+            scratch: Arc::new((u64::from(plan.config.scratch_mib) << 20).into()),
             cdroms: None,
             console_ports: Vec::new(),
             balloon: None,
@@ -153,8 +154,7 @@ impl<'a> PciDevices<'a> {
         for disk in &plan.config.disks {
             if let Some(address) = disk.scsi_address {
                 let (volume, backing) = take_volume(disk)?;
-                let identity = plan.options.device(DeviceKind::Disk, &disk.id).identity;
-                let device = factory.pvscsi_disk_as(disk, &identity, address, volume, backing)?;
+                let device = factory.pvscsi_disk(disk, address, volume, backing)?;
                 self.register(DeviceKind::Disk, &disk.id, device);
             }
         }
@@ -196,7 +196,10 @@ impl<'a> PciDevices<'a> {
         match planned.device {
             SlotDevice::Disk(index) => self.disk(factory, &config.disks[index], location),
             SlotDevice::Nic(index) => self.nic(factory, &config.nics[index], location),
-            SlotDevice::Pvscsi(number) => Ok(Some(factory.pvscsi(number, None, bar)?)),
+            SlotDevice::Pvscsi(number) => {
+                let controller = ScsiController::new(DiskBus::Pvscsi, number);
+                Ok(Some(factory.scsi_controller(controller, None, bar)?))
+            }
             SlotDevice::Lsi(it) => Ok(Some(factory.scsi_controller(it, None, bar)?)),
             SlotDevice::Passthrough(index) => self.passthrough(factory, index, BusKind::Root),
             SlotDevice::Cdroms => self.cdrom_controller(factory, bar),
@@ -217,7 +220,7 @@ impl<'a> PciDevices<'a> {
             SlotDevice::Vsock => match config.vsock_fd {
                 Some(fd) => {
                     let listener = fds::take("the vsock socket", fd)?;
-                    transport(virtio::vsock_for(listener, factory.machine)?)
+                    transport(virtio::vsock(listener, factory.machine)?)
                 }
                 None => Ok(None),
             },
@@ -244,7 +247,7 @@ impl<'a> PciDevices<'a> {
                     Ok((port.name.clone(), listener))
                 });
                 let ports = ports.collect::<Result<_, TakeFdError>>()?;
-                let (device, ports) = virtio::console_for(ports, factory.machine)?;
+                let (device, ports) = virtio::console(ports, factory.machine)?;
                 self.console_ports = ports;
                 transport(device)
             }
@@ -261,7 +264,12 @@ impl<'a> PciDevices<'a> {
                 self.passthrough(factory, *index, BusKind::Express)
             }
             Some(PluggedDevice::Pvscsi(number)) => {
-                Ok(Some(factory.pvscsi(*number, Some(slot), UNASSIGNED_BAR)?))
+                let controller = ScsiController::new(DiskBus::Pvscsi, *number);
+                Ok(Some(factory.scsi_controller(
+                    controller,
+                    Some(slot),
+                    UNASSIGNED_BAR,
+                )?))
             }
             Some(PluggedDevice::Lsi(it)) => Ok(Some(factory.scsi_controller(
                 *it,
@@ -279,10 +287,9 @@ impl<'a> PciDevices<'a> {
         (port, place): Location,
     ) -> Created {
         let (volume, backing) = take_volume(disk)?;
-        let options = self.plan.options.device(DeviceKind::Disk, &disk.id);
-        let (function, controls) = match self.plan.options.scratch_mib > 0 && !disk.read_only {
+        let (function, controls) = match self.plan.config.scratch_mib > 0 && !disk.read_only {
             true => factory.scratch_disk(disk, volume, self.scratch.clone(), place)?,
-            false => factory.disk_as(disk, &options.identity, volume, backing, place)?,
+            false => factory.disk(disk, volume, backing, place)?,
         };
         let device = AttachedDevice::new(port, controls);
         self.register(DeviceKind::Disk, &disk.id, device);
@@ -295,9 +302,7 @@ impl<'a> PciDevices<'a> {
         nic: &NicConfig,
         (port, place): Location,
     ) -> Created {
-        let options = self.plan.options.device(DeviceKind::Nic, &nic.id);
-        let (function, controls) =
-            factory.nic_with_options(nic, &options, take_taps(nic)?, place)?;
+        let (function, controls) = factory.nic(nic, take_taps(nic)?, place)?;
         let device = AttachedDevice::new(port, controls);
         self.register(DeviceKind::Nic, &nic.id, device);
         Ok(Some(function))

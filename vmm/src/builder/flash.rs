@@ -71,7 +71,7 @@ pub(super) fn add(
     let key = &plan.config.variables_key;
     let (code, variables) = match plan.config.incoming {
         Some(_) => firmware::load_code(&mut code)?,
-        None => firmware::load_with_key(&mut code, &volume, key.as_ref())?,
+        None => firmware::load(&mut code, &volume, key.as_ref())?,
     };
     let slot = ReadOnlySlot::new(Arc::clone(vm), code.memory, Chip::Code)?;
     devices.map(Mapping::Memory(

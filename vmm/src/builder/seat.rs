@@ -18,11 +18,11 @@ use crate::devices::virtio::gpu::Gpu;
 use crate::devices::virtio::input::{Feed, Input, InputKind};
 use crate::devices::vnc::VncServer;
 use crate::devices::vnc::picture::Picture;
+use crate::exit::ExitSignal;
 use crate::machine::MachinePlan;
 use crate::metrics::Registry;
 use crate::pci::PciFunction;
 use crate::plug::DeviceFactory;
-use crate::vm::ExitSignal;
 
 enum Kind {
     /// A framebuffer.

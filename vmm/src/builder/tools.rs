@@ -15,7 +15,7 @@ pub(super) fn create(
     core: &Core,
     devices: &mut PlatformDevices,
 ) -> Result<Option<AgentServer>, BuildError> {
-    let Some(config) = &context.plan.options.vmware_tools else {
+    let Some(config) = &context.plan.config.vmware_tools else {
         return Ok(None);
     };
     let listener = fds::take("the VMware Tools socket", config.agent_fd)?;

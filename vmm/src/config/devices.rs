@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::is_default;
+use super::{TEXT_MAX, is_default};
 use crate::crypt::Key;
 use crate::disk::on_demand::CopyId;
 
@@ -108,7 +108,6 @@ impl ScsiAddress {
 
 /// A controller that several disks share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ScsiController {
     /// [`DiskBus::Pvscsi`], [`DiskBus::LsiSas`] or [`DiskBus::Lsi`].
     pub bus: DiskBus,
@@ -169,6 +168,24 @@ pub struct DiskConfig {
         with = "crate::crypt::exposed"
     )]
     pub key: Option<Key>,
+    /// What the disk reports about itself.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub identity: DiskIdentity,
+}
+
+/// What a disk reports instead of its defaults, for which empty fields stand. The texts are
+/// printable ASCII, and each bus shows as much as it has room for.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DiskIdentity {
+    /// The vendor, which only SCSI has.
+    pub vendor: String,
+    /// The product name or model.
+    pub product: String,
+    /// The serial number.
+    pub serial: String,
+    /// The World Wide Name, of 8 or 16 bytes.
+    pub wwn: Vec<u8>,
 }
 
 /// A disk's on-demand copy; see [`crate::disk::on_demand`].
@@ -234,6 +251,15 @@ pub struct NicConfig {
     /// How the guest reaches it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub model: NicModel,
+    /// Whether the NIC's link is down, as if its cable were unplugged. It overrides saved state.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub disconnected: bool,
+    /// The NIC's index as an onboard device in the ACPI tables, which are written at boot. 0 for none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub acpi_index: u32,
+    /// The label that goes with the index.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub acpi_label: String,
 }
 
 /// A virtio-blk serial number is 20 bytes (virtio 1.3 §5.2.6.2).
@@ -248,6 +274,13 @@ impl DiskConfig {
     pub fn fault(&self) -> Option<&'static str> {
         if !(1..=DISK_QUEUES_MAX).contains(&self.queues.unwrap_or(1)) {
             return Some("the queue count must be 1 to 16");
+        }
+        let it = &self.identity;
+        if !(is_plain_text(&it.vendor) && is_plain_text(&it.product) && is_plain_text(&it.serial)) {
+            return Some("a text of the identity is too long or is not printable ASCII");
+        }
+        if !matches!(it.wwn.len(), 0 | 8 | 16) {
+            return Some("a WWN has 8 or 16 bytes");
         }
         let long = self.serial.len() > DISK_SERIAL_MAX;
         long.then_some("the serial number is longer than 20 bytes")
@@ -273,8 +306,15 @@ impl NicConfig {
         if self.model == NicModel::Vmxnet3 && !self.vhost_fds.is_empty() {
             return Some("VMXNET3 does not support vhost-net");
         }
+        if !is_plain_text(&self.acpi_label) {
+            return Some("the ACPI label is too long or is not printable ASCII");
+        }
         (self.mtu < MTU_MIN).then_some("the MTU is below 68")
     }
+}
+
+fn is_plain_text(text: &str) -> bool {
+    text.len() <= TEXT_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
 impl DiskConfig {
@@ -303,6 +343,7 @@ impl DiskConfig {
             on_demand: None,
             physical_sector_size: None,
             key: None,
+            identity: DiskIdentity::default(),
         }
     }
 }
@@ -324,6 +365,9 @@ impl NicConfig {
             receive_limits: RateLimits::default(),
             transmit_limits: RateLimits::default(),
             model: NicModel::Virtio,
+            disconnected: false,
+            acpi_index: 0,
+            acpi_label: String::new(),
         }
     }
 }

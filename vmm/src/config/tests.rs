@@ -56,6 +56,7 @@ fn the_machine_type_and_its_options_are_omitted_by_default() {
         MachineType::Q35Lqx2,
         MachineType::Q35Lqx3,
         MachineType::Q35Lqx4,
+        MachineType::Q35Lqx5,
     ] {
         assert_eq!(serde_json::to_value(machine).unwrap(), machine.name());
     }
@@ -104,67 +105,17 @@ fn unknown_fields_are_refused_at_every_level() {
     assert!(VmmConfig::from_json(value.to_string().as_bytes()).is_err());
 }
 
-fn disconnect(config: &mut ExtendedConfig, kind: DeviceKind, id: &str, disconnected: bool) {
-    let options = DeviceOptions {
-        disconnected,
-        ..DeviceOptions::default()
+#[test]
+fn an_identity_and_a_label_must_fit_their_devices() {
+    let disk = |identity| {
+        let identity = serde_json::from_value(identity).unwrap();
+        let disk = DiskConfig {
+            identity,
+            ..DiskConfig::raw("root", 3)
+        };
+        disk.fault().unwrap_or("none")
     };
-    config.options.set_device(kind, id, options);
-}
-
-#[test]
-fn default_options_leave_the_json_unchanged() {
-    let mut base = example();
-    base.saved_key = Some(Key::from_bytes(&Vec::from_iter(0..64)).unwrap());
-    base.pci_slots.insert("nic.lan".into(), 3);
-    let json = serde_json::to_string(&base).unwrap();
-    let mut config = ExtendedConfig::from(base);
-    assert_eq!(ExtendedConfig::from_json(json.as_bytes()).unwrap(), config);
-    disconnect(&mut config, DeviceKind::Nic, "lan", true);
-    disconnect(&mut config, DeviceKind::Nic, "lan", false);
-    assert_eq!(serde_json::to_string(&config).unwrap(), json);
-}
-
-#[test]
-fn options_survive_json_and_unknown_fields_are_still_refused() {
-    let mut config = ExtendedConfig::from(example());
-    disconnect(&mut config, DeviceKind::Nic, "lan", true);
-    let value = serde_json::to_value(&config).unwrap();
-    let expected = serde_json::json!({"devices": {"nic.lan": {"disconnected": true}}});
-    assert_eq!(value["options"], expected);
-    let json = value.to_string();
-    assert_eq!(ExtendedConfig::from_json(json.as_bytes()).unwrap(), config);
-    assert!(VmmConfig::from_json(json.as_bytes()).is_err());
-    for place in ["", "/nics/0", "/options", "/options/devices/nic.lan"] {
-        let mut value = value.clone();
-        value.pointer_mut(place).unwrap()["unknown"] = 1.into();
-        let parsed = ExtendedConfig::from_json(value.to_string().as_bytes());
-        assert!(parsed.is_err(), "{place}");
-    }
-}
-
-#[test]
-fn options_must_name_a_device_that_can_have_them() {
-    let fault = |kind, id| {
-        let mut config = ExtendedConfig::from(example());
-        disconnect(&mut config, kind, id, true);
-        config.options.fault(&config.base).map(|(_, what)| what)
-    };
-    assert_eq!(fault(DeviceKind::Nic, "lan"), None);
-    let missing = Some("the VM has no such disk or NIC");
-    assert_eq!(fault(DeviceKind::Nic, "root"), missing);
-    let wrong_kind = Some("only a NIC can be disconnected");
-    assert_eq!(fault(DeviceKind::Disk, "root"), wrong_kind);
-}
-
-#[test]
-fn an_identity_must_fit_its_device() {
-    let fault = |kind, options: serde_json::Value| {
-        let options: DeviceOptions = serde_json::from_value(options).unwrap();
-        options.fault(kind).unwrap_or("none")
-    };
-    let disk = |identity| fault(DeviceKind::Disk, serde_json::json!({"identity": identity}));
-    let text = "a text is too long or is not printable ASCII";
+    let text = "a text of the identity is too long or is not printable ASCII";
     assert_eq!(disk(serde_json::json!({"serial": "S 1"})), "none");
     assert_eq!(disk(serde_json::json!({"serial": "x".repeat(129)})), text);
     assert_eq!(disk(serde_json::json!({"vendor": "\n"})), text);
@@ -172,7 +123,9 @@ fn an_identity_must_fit_its_device() {
         disk(serde_json::json!({"wwn": [5]})),
         "a WWN has 8 or 16 bytes"
     );
-    let named = serde_json::json!({"acpi_index": 1});
-    assert_eq!(fault(DeviceKind::Nic, named.clone()), "none");
-    assert!(fault(DeviceKind::Disk, named).starts_with("only a NIC"));
+    let mut nic = example().nics.remove(0);
+    nic.acpi_label = "Ethernet0".into();
+    assert_eq!(nic.fault(), None);
+    nic.acpi_label = "\n".into();
+    assert!(nic.fault().unwrap().contains("ACPI label"));
 }

@@ -16,7 +16,6 @@ const FILE_BYTES_MAX: usize = 8 * GuestInfo::BYTES_MAX;
 /// The host's side of VMware Tools. KVM must be loaded with `enable_vmware_backdoor=1`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct ToolsConfig {
     /// A listening unix stream socket, on which the VMM answers the QEMU guest agent's protocol.
     pub agent_fd: i32,

@@ -14,7 +14,6 @@ use super::Access;
 pub use super::parts::Parts;
 use super::qcow2::{self, OpenQcow2Error};
 use super::raw::{OpenRawError, RawFile};
-#[doc(hidden)]
 pub use super::vmdk::parser as vmdk_parser;
 pub use super::vmdk::sample::{DeltaFormat, EsxiDisk};
 pub use super::vmdk::{

@@ -88,18 +88,8 @@ impl Disks {
     }
 
     /// Opens and registers a disk of at least `min_size` bytes. Returns the device's side of it.
+    /// `physical` is the physical sector size that the guest sees.
     pub fn open(
-        &self,
-        id: &str,
-        chain: Chain,
-        min_size: u64,
-        lease: &Lease,
-    ) -> Result<Box<dyn DiskBackend>, OpenDiskError> {
-        self.open_with_sectors(id, chain, min_size, None, lease)
-    }
-
-    /// Like [`Self::open`], with the physical sector size that the guest sees.
-    pub(crate) fn open_with_sectors(
         &self,
         id: &str,
         chain: Chain,

@@ -86,9 +86,10 @@ impl Known {
 
 #[cfg(test)]
 mod tests {
+    use crate::disk::extents::Extent;
     use crate::disk::extents::{discard, write};
     use crate::disk::handle::Disks;
-    use crate::disk::mirror::{Extent, Tracker};
+    use crate::disk::mirror::Tracker;
     use crate::disk::mirror_tests::{LAYOUTS, SIZE, Volume, content};
     use crate::disk::raw::SEEKS;
     use crate::disk::{Access, Allocation};
@@ -113,7 +114,7 @@ mod tests {
     fn a_mirror_seeks_once_per_extent_and_not_for_later_writes() {
         let (volume, disks) = (Volume::new(LAYOUTS[0]), Disks::default());
         let chain = volume.chain(Access::ReadWrite);
-        let mut guest = disks.open("d", chain, 0, &Lease::default()).unwrap();
+        let mut guest = disks.open("d", chain, 0, None, &Lease::default()).unwrap();
         write(&mut *guest, 1 << 20, &vec![1; 3 << 20]).unwrap();
         let mut tracker = disks.get("d").unwrap().track().unwrap();
         let mut copy = vec![0; SIZE as usize];

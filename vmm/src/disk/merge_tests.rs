@@ -47,7 +47,9 @@ impl Fixture {
         files[0].as_file().set_len(SIZE).unwrap();
         let (disks, base) = (Disks::default(), chain(&files, Access::ReadWrite));
         base.lock().unwrap();
-        let mut guest = disks.open("d", base, SIZE, &Lease::default()).unwrap();
+        let mut guest = disks
+            .open("d", base, SIZE, None, &Lease::default())
+            .unwrap();
         let handle = disks.get("d").unwrap();
         scribble(&mut *guest, &mut seed, 40);
         for format in [Format::Raw, Format::Qcow2, Format::Qcow2] {
@@ -208,7 +210,7 @@ fn overlays_of_different_sizes_merge_in_any_order() {
             let target = reopen(&files[overlay + 1]);
             if is_online {
                 let (disks, chain) = (Disks::default(), chain(&files, Access::ReadWrite));
-                let _guest = disks.open("d", chain, 0, &Lease::default()).unwrap();
+                let _guest = disks.open("d", chain, 0, None, &Lease::default()).unwrap();
                 let mut merge = DiskMerge::start(disks.get("d").unwrap(), overlay, target).unwrap();
                 while matches!(merge.state(), MergeState::Copying { .. }) {
                     std::thread::yield_now();

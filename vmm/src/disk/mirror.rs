@@ -18,7 +18,7 @@ pub(super) use self::reads::MIRROR_TOKEN;
 use super::Allocation;
 use super::bitmap::{BLOCK_BYTES, DirtyBitmap};
 use super::extents::{self, Batch};
-pub use super::extents::{BATCH_BYTES, Extent};
+use super::extents::{BATCH_BYTES, Extent};
 use super::handle::{Disk, DiskHandle, closed, locked};
 
 /// Allocation queries per hold of the disk's mutex during the initial scan.

@@ -11,11 +11,12 @@ use tempfile::NamedTempFile;
 use super::chain::Chain;
 use super::extents::{read, request, write, zero};
 use super::handle::{DiskHandle, Disks, locked};
-use super::mirror::{Extent, Tracker};
+use super::mirror::Tracker;
 use super::moving::DiskMove;
 use super::qcow2::{self, Below, Format};
 use super::*;
 use crate::crypt::{CryptFile, Key};
+use crate::disk::extents::Extent;
 use crate::lease::Lease;
 
 /// Not a multiple of the bitmap's block size.
@@ -81,7 +82,7 @@ impl Volume {
     fn incoming(&self, access: Access) -> (Box<dyn DiskBackend>, DiskHandle) {
         let disks = Disks::default();
         disks.set_incoming(true);
-        let guest = disks.open("d", self.chain(access), SIZE, &Lease::default());
+        let guest = disks.open("d", self.chain(access), SIZE, None, &Lease::default());
         (guest.unwrap(), disks.get("d").unwrap())
     }
 

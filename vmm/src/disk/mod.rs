@@ -192,7 +192,6 @@ pub trait DiskBackend: Send {
 
     /// Where another io_uring can perform this read or write, if it needs no change of metadata.
     /// Never waits. See [`lanes`] for how long the answer holds.
-    #[doc(hidden)]
     fn locate(&mut self, _op: DiskOp, _buffers: &[IoVec]) -> Option<lanes::Location> {
         None
     }
@@ -227,13 +226,11 @@ pub trait DiskBackend: Send {
     }
 
     /// The backend below this one, if this one is the encryption layer.
-    #[doc(hidden)]
     fn ciphertext(&mut self) -> Option<&mut Box<dyn DiskBackend>> {
         None
     }
 
     /// The files of an idle and flushed disk, for the overlay that replaces it.
-    #[doc(hidden)]
     fn frozen(&self) -> Option<qcow2::cover::Frozen> {
         None
     }

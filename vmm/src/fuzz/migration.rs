@@ -141,7 +141,9 @@ pub(super) fn stream_outcome(data: &[u8]) -> [bool; 4] {
         access: Access::ReadWrite,
         key: None,
     };
-    let _device = disks.open("disk", chain, 0, &Lease::default()).unwrap();
+    let _device = disks
+        .open("disk", chain, 0, None, &Lease::default())
+        .unwrap();
     let variables = Arc::new(Variables {
         file: VariableFile::new(CryptFile::new(file(), None)),
         memory: memory(PAGE),

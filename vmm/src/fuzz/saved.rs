@@ -126,7 +126,7 @@ fn machine() -> (PciRoot, Platform) {
         .unwrap();
     let balloon = virtio::balloon(&Holds::default()).unwrap().0;
     root.plug(2, function(balloon, &mem)).unwrap();
-    let console = virtio::console(vec![]).unwrap().0;
+    let console = virtio::console(vec![], Default::default()).unwrap().0;
     root.plug(3, function(console, &mem)).unwrap();
     let pvpanic = Pvpanic::new(bell, PLACE, &metrics).unwrap();
     root.plug(4, Box::new(pvpanic)).unwrap();

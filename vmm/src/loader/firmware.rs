@@ -100,13 +100,8 @@ pub(crate) fn load_code(code: &mut File) -> Result<(Image, Image), FirmwareError
     Ok((image(high, &bytes)?, image(low, &[])?))
 }
 
-/// Reads both; `variables` is only read here.
-pub fn load(code: &mut File, variables: &File) -> Result<(Image, Image), FirmwareError> {
-    load_with_key(code, variables, None)
-}
-
-/// Like [`load`], and decrypts the variables if there is a key.
-pub(crate) fn load_with_key(
+/// Reads the code and the variables, and decrypts the variables if there is a key.
+pub fn load(
     code: &mut File,
     variables: &File,
     key: Option<&Key>,
@@ -170,9 +165,9 @@ mod tests {
         let mut bytes = [0xff; 4096];
         key.encrypt(0, &mut bytes).unwrap();
         let (mut code, variables) = (file(&[0; 3 * 4096]), file(&bytes));
-        let refused = load_with_key(&mut code, &variables, Some(&other));
+        let refused = load(&mut code, &variables, Some(&other));
         assert!(matches!(refused, Err(FirmwareError::WrongKey)));
-        let (_, store) = load_with_key(&mut code, &variables, Some(&key)).unwrap();
+        let (_, store) = load(&mut code, &variables, Some(&key)).unwrap();
         let first = store.memory.read_obj::<u64>(GuestAddress(store.start));
         assert_eq!(first.unwrap(), u64::MAX);
     }
@@ -181,7 +176,7 @@ mod tests {
     fn code_ends_at_4_gib_and_variables_fill_the_rest() {
         let mut code = file(&[1; 3 * 4096]);
         let variables = file(&[2; 4096 + 7]);
-        let (code, variables) = load(&mut code, &variables).unwrap();
+        let (code, variables) = load(&mut code, &variables, None).unwrap();
         assert_eq!((code.start, code.size), ((1 << 32) - 3 * 4096, 3 * 4096));
         assert_eq!(
             (variables.start, variables.size),
@@ -200,7 +195,7 @@ mod tests {
     fn what_cannot_be_flash_is_refused() {
         let refused = |code: usize, variables: usize| {
             let variables = file(&vec![0; variables]);
-            match load(&mut file(&vec![0; code]), &variables) {
+            match load(&mut file(&vec![0; code]), &variables, None) {
                 Err(error) => error.to_string(),
                 Ok(_) => panic!("{code} bytes are taken"),
             }

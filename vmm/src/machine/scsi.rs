@@ -55,15 +55,10 @@ impl ScsiController {
 }
 
 impl DiskConfig {
-    /// The address of a disk on a PVSCSI controller, or `None` for any other disk.
+    /// The address of a disk on a PVSCSI or LSI controller, or `None` for any other disk.
     ///
     /// # Errors
     /// The address is missing, out of range, or set for a bus without addresses.
-    pub fn pvscsi_address(&self) -> Result<Option<ScsiAddress>, &'static str> {
-        Ok(self.address()?.filter(|_| self.bus == DiskBus::Pvscsi))
-    }
-
-    /// Like [`Self::pvscsi_address`], for LSI controllers too.
     pub(crate) fn address(&self) -> Result<Option<ScsiAddress>, &'static str> {
         let targets = match self.bus {
             DiskBus::Pvscsi => ScsiAddress::TARGETS,

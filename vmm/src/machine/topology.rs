@@ -1,7 +1,7 @@
 //! Assigns the vCPUs to sockets, cores and NUMA nodes.
 //!
 //! By default, each node is one socket, and the vCPUs are dealt to the sockets in turn. With
-//! [`Options::cores_per_socket`](crate::config::Options::cores_per_socket), they fill one socket
+//! [`cores_per_socket`](crate::config::VmmConfig::cores_per_socket), they fill one socket
 //! after another, and the sockets are dealt to the nodes in turn. Neither depends on how many vCPUs
 //! are present, so hot-add and migration change no vCPU's place.
 
@@ -10,7 +10,7 @@ use super::{MachinePlan, NUMA_NODES_MAX};
 impl MachinePlan {
     /// The most vCPUs of one socket, each of which is a core.
     pub fn cores(&self) -> u8 {
-        match self.options.cores_per_socket {
+        match self.config.cores_per_socket {
             0 => self.vcpus_max().div_ceil(self.node_count()),
             cores => cores.min(self.vcpus_max()),
         }
@@ -18,7 +18,7 @@ impl MachinePlan {
 
     /// The number of sockets, including those that only hot-added vCPUs will fill.
     pub(crate) fn sockets(&self) -> u8 {
-        match self.options.cores_per_socket {
+        match self.config.cores_per_socket {
             0 => self.node_count(),
             _ => self.vcpus_max().div_ceil(self.cores()),
         }
@@ -26,7 +26,7 @@ impl MachinePlan {
 
     /// The socket of a vCPU and its core in that socket, all counted from 0.
     pub(crate) fn socket_and_core(&self, vcpu: u8) -> (u8, u8) {
-        match self.options.cores_per_socket {
+        match self.config.cores_per_socket {
             0 => (vcpu % self.node_count(), vcpu / self.node_count()),
             _ => (vcpu / self.cores(), vcpu % self.cores()),
         }
@@ -70,7 +70,7 @@ mod tests {
             ..VmmConfig::least(boot, [3, 4, 5, 6])
         };
         let mut plan = MachinePlan::new(config).unwrap();
-        plan.options.cores_per_socket = cores;
+        plan.config.cores_per_socket = cores;
         plan
     }
 

@@ -59,19 +59,12 @@ pub fn near(memory: &GuestMemory, ranges: &[RamRange], nodes: &[u16]) -> Result<
     Ok(())
 }
 
-/// Takes all pages now. Memory of huge pages has to have them before it is touched: who touches one that is not to be had is killed.
+/// Allocates all pages in steps, on several threads, because the kernel has to zero every page.
+/// Huge pages must be allocated before their first use: a fault on a missing one kills the process.
 ///
 /// # Errors
 /// The host has not as many.
-pub fn fill(memory: &GuestMemory) -> Result<(), MemoryError> {
-    fill_in_steps(memory, 1).try_for_each(|step| step)
-}
-
-/// Like [`fill`], on several threads, because the kernel has to zero every page.
-pub(crate) fn fill_in_steps(
-    memory: &GuestMemory,
-    threads: usize,
-) -> impl Iterator<Item = Result<(), MemoryError>> {
+pub fn fill(memory: &GuestMemory, threads: usize) -> impl Iterator<Item = Result<(), MemoryError>> {
     let mib = memory.iter().map(|region| region.len()).sum::<u64>() >> 20;
     let mut parts = memory.iter().flat_map(|region| {
         let (start, size) = (region.as_ptr() as usize, region.len() as usize);

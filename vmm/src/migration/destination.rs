@@ -228,7 +228,7 @@ impl Destination {
         self.check(&hello)?;
         let ram = &self.machine.parts.memories[0];
         if place::is_huge(ram).map_err(host("examine guest memory"))? {
-            for step in place::fill_in_steps(ram, hello.vcpus) {
+            for step in place::fill(ram, hello.vcpus) {
                 step.map_err(|error| host("allocate guest memory")(std::io::Error::other(error)))?;
                 if hello.has(protocol::PROGRESS) {
                     control.send_message(&Message::Preparing)?;

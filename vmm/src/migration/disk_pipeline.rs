@@ -8,7 +8,8 @@ use super::error::host;
 use super::frame::{Kind, Stream, Transport};
 use super::storage::Disk;
 use super::{MigrationError, guarded, protocol, thread_named};
-use crate::disk::mirror::{BATCH_BYTES, Extent, Tracker};
+use crate::disk::extents::{BATCH_BYTES, Extent};
+use crate::disk::mirror::Tracker;
 
 /// Extents in flight between two threads.
 const DEPTH: usize = 4;
@@ -184,7 +185,9 @@ mod tests {
             access: Access::ReadWrite,
             key: None,
         };
-        let device = disks.open("disk", chain, 0, &Lease::default()).unwrap();
+        let device = disks
+            .open("disk", chain, 0, None, &Lease::default())
+            .unwrap();
         let info = DiskInfo {
             id: "disk".to_owned(),
             bytes: content.len() as u64,

@@ -9,7 +9,6 @@ use crate::save::{RestoreError, SaveError};
 
 /// Why a migration failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum MigrationError {
     /// Too few or too many sockets.
     #[error("a migration needs 1 to {STREAMS_MAX} streams")]

@@ -17,7 +17,6 @@ pub(crate) mod frame;
 mod governor;
 pub(crate) mod intake;
 pub(crate) mod link;
-#[doc(hidden)]
 pub mod measurement;
 pub(crate) mod pages;
 mod prefault;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MigrationError;
 use super::wiring::Wiring;
-use crate::disk::mirror::Extent;
+use crate::disk::extents::Extent;
 use crate::save::live::Layout;
 
 /// The version of the stream format.
@@ -81,7 +81,7 @@ pub struct DiskInfo {
 pub enum Message {
     /// From the destination: it has allocated more of the guest's huge pages.
     Preparing,
-    /// From the destination: the machine is built.
+    /// From the destination, if the source offered no features: the machine is built.
     Ready,
     /// Like `Ready`, with those of the offered features that both sides now use.
     Accepted { features: Vec<String> },

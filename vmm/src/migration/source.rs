@@ -198,7 +198,6 @@ impl Source {
             answer = self.control.receive_message()?;
         }
         self.features = match answer {
-            Message::Ready => Vec::new(),
             Message::Accepted { features } if features.iter().all(|it| hello.has(it)) => features,
             _ => return Err(MigrationError::Damaged("unexpected message")),
         };

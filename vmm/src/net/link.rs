@@ -19,7 +19,6 @@ const DISCARD_MAX: usize = 4096;
 
 /// Whether a NIC is connected, which it is by default. Clones share the state.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Link {
     is_down: Arc<AtomicBool>,
 }

@@ -106,7 +106,7 @@ pub fn send_bytes(backend: &dyn NetBackend, bytes: &[u8]) -> bool {
     unsafe { backend.send(&[buffer]) }.is_ok()
 }
 
-/// A backend's descriptor, for a [`crate::devices::virtio::wait::Waiter`].
+/// A backend's descriptor, for a [`crate::devices::common::wait::Waiter`].
 pub struct Arrivals<'a>(pub &'a dyn NetBackend);
 
 impl AsRawFd for Arrivals<'_> {

@@ -6,13 +6,11 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use super::{Ticket, Trouble, UNASSIGNED_BAR, Worker};
-use crate::config::{
-    DeviceOptions, DiskConfig, DiskIdentity, NicConfig, NicModel, PredecessorConfig, RateLimits,
-};
+use crate::config::{DiskConfig, NicConfig, NicModel, PredecessorConfig, RateLimits};
 use crate::control::{Device, DeviceKind};
+use crate::devices::common::Controls;
+use crate::devices::common::resize::Resizer;
 use crate::devices::tpm::TpmLine;
-use crate::devices::virtio::Controls;
-use crate::devices::virtio::block::Resizer;
 use crate::memory;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
@@ -113,7 +111,6 @@ impl Worker {
     pub(super) fn add_disk(
         &mut self,
         config: &DiskConfig,
-        identity: &DiskIdentity,
         fds: Vec<OwnedFd>,
     ) -> Result<(), Trouble> {
         let address = config.address().map_err(Trouble::Config)?;
@@ -125,25 +122,18 @@ impl Worker {
             .next()
             .ok_or(Trouble::Config("the disk has no volume"))?;
         if let Some(address) = address {
-            self.add_pvscsi_disk(config, identity, address, volume, fds.collect())?;
+            self.add_pvscsi_disk(config, address, volume, fds.collect())?;
         } else {
             let slot = self.free_slot(DeviceKind::Disk, &config.id)?;
             let place = (BusKind::Express, UNASSIGNED_BAR);
-            let (function, controls) =
-                self.factory
-                    .disk_as(config, identity, volume, fds.collect(), place)?;
+            let (function, controls) = self.factory.disk(config, volume, fds.collect(), place)?;
             self.add(DeviceKind::Disk, &config.id, slot, function, controls)?;
         }
         self.inventory.add_disk(config, copies);
         Ok(())
     }
 
-    pub(super) fn add_nic(
-        &mut self,
-        config: &NicConfig,
-        options: &DeviceOptions,
-        fds: Vec<OwnedFd>,
-    ) -> Result<(), Trouble> {
+    pub(super) fn add_nic(&mut self, config: &NicConfig, fds: Vec<OwnedFd>) -> Result<(), Trouble> {
         let slot = self.free_slot(DeviceKind::Nic, &config.id)?;
         let fault = config.fault().or(config.receive_limits.fault());
         let fault = fault.or(config.transmit_limits.fault());
@@ -154,7 +144,7 @@ impl Worker {
         let taps = fds.get(..config.tap_fds.len());
         let copies = duplicate(taps.unwrap_or(&fds))?;
         let place = (BusKind::Express, UNASSIGNED_BAR);
-        let (function, controls) = self.factory.nic_with_options(config, options, fds, place)?;
+        let (function, controls) = self.factory.nic(config, fds, place)?;
         self.add(DeviceKind::Nic, &config.id, slot, function, controls)?;
         self.inventory.add_nic(config, copies);
         Ok(())

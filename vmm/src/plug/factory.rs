@@ -7,17 +7,17 @@ use kvm_ioctls::VmFd;
 
 use super::{PvscsiControllers, metrics_prefix};
 use crate::alarm::Alarm;
-use crate::config::{
-    DeviceOptions, DiskBus, DiskConfig, DiskIdentity, MachineType, NicConfig, NicModel,
-};
+use crate::config::{DiskBus, DiskConfig, MachineType, NicConfig, NicModel};
 use crate::control::DeviceKind;
 use crate::devices::ahci::{Ahci, CreateAhciError, SataConfig};
+use crate::devices::common::Controls;
 use crate::devices::e1000e::{self, CreateE1000eError, E1000e};
 use crate::devices::nvme::{self, CreateNvmeError, Nvme, NvmeConfig};
-use crate::devices::pvscsi::{AttachError, CreatePvscsiError};
+use crate::devices::pvscsi::CreatePvscsiError;
+use crate::devices::scsi::worker::AttachError;
 use crate::devices::vfio::{PassError, Passing};
 use crate::devices::virtio::transport::TransportError;
-use crate::devices::virtio::{self, Controls, CreateDeviceError, VirtioDevice, VirtioPci};
+use crate::devices::virtio::{self, CreateDeviceError, VirtioDevice, VirtioPci};
 use crate::devices::vmxnet3::{self, CreateVmxnet3Error, Vmxnet3};
 use crate::disk::scratch::{self, ScratchDisk};
 use crate::interrupt::Interrupts;
@@ -108,31 +108,13 @@ impl DeviceFactory {
         config: &DiskConfig,
         volume: OwnedFd,
         below: Vec<OwnedFd>,
-        place: (BusKind, u64),
-    ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
-        self.disk_as(config, &DiskIdentity::default(), volume, below, place)
-    }
-
-    /// Like [`Self::disk`], for a disk with an identity.
-    pub(crate) fn disk_as(
-        &self,
-        config: &DiskConfig,
-        identity: &DiskIdentity,
-        volume: OwnedFd,
-        below: Vec<OwnedFd>,
         (bus, bar_address): (BusKind, u64),
     ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
         let name = metrics_prefix(DeviceKind::Disk, &config.id);
         match config.bus {
             DiskBus::Virtio | DiskBus::Scsi => {
-                let (device, controls) = virtio::block_as(
-                    config,
-                    identity,
-                    volume,
-                    below,
-                    &self.standstill,
-                    self.io_threads,
-                )?;
+                let (device, controls) =
+                    virtio::block(config, volume, below, &self.standstill, self.io_threads)?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),
@@ -153,8 +135,14 @@ impl DeviceFactory {
                 };
                 let (memory, interrupts) = (Arc::clone(&self.memory), Arc::clone(&self.interrupts));
                 let place = (bus, bar_address);
-                let made =
-                    Ahci::with_disk_as(&wanted, identity, backend, memory, interrupts, place);
+                let made = Ahci::with_disk(
+                    &wanted,
+                    &config.identity,
+                    backend,
+                    memory,
+                    interrupts,
+                    place,
+                );
                 let made = made.and_then(|mut made| {
                     if wanted.ncq {
                         made.0.add_window(&config.id, Arc::clone(&self.vm))?;
@@ -185,7 +173,7 @@ impl DeviceFactory {
                     interrupts: Arc::clone(&self.interrupts),
                     bar_address,
                 };
-                let function = Nvme::with_identity(&wanted, identity, backend, wiring);
+                let function = Nvme::new(&wanted, &config.identity, backend, wiring);
                 let mut function = function.map_err(|source| MakeError::Nvme {
                     id: config.id.clone(),
                     source,
@@ -237,27 +225,16 @@ impl DeviceFactory {
         &self,
         config: &NicConfig,
         fds: Vec<OwnedFd>,
-        place: (BusKind, u64),
-    ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
-        self.nic_with_options(config, &DeviceOptions::default(), fds, place)
-    }
-
-    /// Like [`Self::nic`], with any options.
-    pub(crate) fn nic_with_options(
-        &self,
-        config: &NicConfig,
-        options: &DeviceOptions,
-        fds: Vec<OwnedFd>,
         (bus, bar_address): (BusKind, u64),
     ) -> Result<(Box<dyn PciFunction>, Controls), MakeError> {
         let name = metrics_prefix(DeviceKind::Nic, &config.id);
-        let link = Link::new(options.disconnected);
+        let link = Link::new(config.disconnected);
         let taps = virtio::open_taps(config, fds)?.into_iter();
         let mut backends: Vec<_> = taps.map(|tap| link.gate(tap)).collect();
         self.nics.register(&config.id, &backends);
         match config.model {
             NicModel::Virtio => {
-                let (device, controls) = virtio::net_over(config, backends, self.machine)?;
+                let (device, controls) = virtio::net(config, backends, self.machine)?;
                 let function = self.function(&name, device, bus, bar_address);
                 let function = function.map_err(|source| MakeError::Transport {
                     id: config.id.clone(),
@@ -294,8 +271,7 @@ impl DeviceFactory {
                     bar_address,
                 };
                 let wanted = virtio::nic_config(config);
-                let function =
-                    E1000e::of_model(&wanted, backend, wiring, self.machine, config.model);
+                let function = E1000e::new(&wanted, backend, wiring, self.machine, config.model);
                 let function = function.map_err(|source| MakeError::E1000e {
                     id: config.id.clone(),
                     source,
@@ -346,7 +322,6 @@ pub enum MakeError {
     },
     /// An LSI controller could not be created.
     #[error("could not create the LSI controller `{key}`")]
-    #[non_exhaustive]
     Lsi {
         /// The controller's key.
         key: String,

@@ -72,7 +72,7 @@ impl Worker {
         key: Option<Key>,
     ) -> Result<Precopy, Trouble> {
         self.settled()?;
-        let copied = parts.precopy_with_key(there, self.plugged(), to, key);
+        let copied = parts.precopy(there, self.plugged(), to, key);
         copied.map_err(Trouble::Save)
     }
 

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 
 use super::{Trouble, Worker};
 use crate::control::DeviceKind;
-use crate::devices::virtio::Controls;
+use crate::devices::common::Controls;
 
 /// Those that came with the machine have lower numbers.
 const NUMBERS_FROM: u32 = 32;

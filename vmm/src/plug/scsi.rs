@@ -10,11 +10,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::{
     AttachedDevice, DeviceFactory, MakeError, Trouble, UNASSIGNED_BAR, Worker, metrics_prefix,
 };
-use crate::config::{DiskBus, DiskConfig, DiskIdentity, ScsiAddress, ScsiController};
+use crate::config::{DiskBus, DiskConfig, ScsiAddress, ScsiController};
 use crate::control::DeviceKind;
 use crate::devices::common::health::Health;
 use crate::devices::lsi::{Lsi, Model};
-use crate::devices::pvscsi::{AttachError, Pvscsi, TargetConfig, Targets, Wiring};
+use crate::devices::pvscsi::{Pvscsi, Wiring};
+use crate::devices::scsi::disk::TargetConfig;
+use crate::devices::scsi::worker::{AttachError, Targets};
 use crate::devices::virtio;
 use crate::metrics::Counter;
 use crate::pci::PciFunction;
@@ -51,22 +53,8 @@ impl PvscsiControllers {
 }
 
 impl DeviceFactory {
-    /// Creates a PVSCSI controller without disks: for the root port in slot `port`, or else for
-    /// the root bus with its BAR at `bar_address`.
-    pub fn pvscsi(
-        &self,
-        number: u8,
-        port: Option<u8>,
-        bar_address: u64,
-    ) -> Result<Box<dyn PciFunction>, MakeError> {
-        self.scsi_controller(
-            ScsiController::new(DiskBus::Pvscsi, number),
-            port,
-            bar_address,
-        )
-    }
-
-    /// Like [`Self::pvscsi`], for a controller of any bus.
+    /// Creates a controller without disks: for the root port in slot `port`, or else for the root
+    /// bus with its BAR at `bar_address`.
     pub(crate) fn scsi_controller(
         &self,
         controller: ScsiController,
@@ -122,18 +110,6 @@ impl DeviceFactory {
         volume: OwnedFd,
         below: Vec<OwnedFd>,
     ) -> Result<AttachedDevice, MakeError> {
-        self.pvscsi_disk_as(config, &DiskIdentity::default(), address, volume, below)
-    }
-
-    /// Like [`Self::pvscsi_disk`], for a disk with an identity.
-    pub(crate) fn pvscsi_disk_as(
-        &self,
-        config: &DiskConfig,
-        identity: &DiskIdentity,
-        address: ScsiAddress,
-        volume: OwnedFd,
-        below: Vec<OwnedFd>,
-    ) -> Result<AttachedDevice, MakeError> {
         let failed = |source| MakeError::Attach {
             id: config.id.clone(),
             source,
@@ -150,7 +126,7 @@ impl DeviceFactory {
             limits: config.limits,
         };
         let clock = crate::rate_limit::Clock::monotonic();
-        let attached = targets.attach_as(address.target, &target, identity, backend, clock);
+        let attached = targets.attach(address.target, &target, &config.identity, backend, clock);
         let attached = attached.map_err(failed)?;
         let name = metrics_prefix(DeviceKind::Disk, &config.id);
         for (counter, value) in attached.counters {
@@ -180,7 +156,6 @@ impl Worker {
     pub(super) fn add_pvscsi_disk(
         &mut self,
         config: &DiskConfig,
-        identity: &DiskIdentity,
         address: ScsiAddress,
         volume: OwnedFd,
         below: Vec<OwnedFd>,
@@ -206,9 +181,7 @@ impl Worker {
             }
         };
         // The guest sees a new controller only once it has its disk.
-        let known = self
-            .factory
-            .pvscsi_disk_as(config, identity, address, volume, below);
+        let known = self.factory.pvscsi_disk(config, address, volume, below);
         let mut known = known.map_err(Trouble::from);
         if let Some((slot, function)) = new {
             known = known.and_then(|known| {

@@ -4,9 +4,10 @@ use std::io;
 
 use super::MakeError;
 use crate::control::{Outcome, Refusal, RefusalCode};
+use crate::devices::common::resize::ResizeError;
 use crate::devices::vfio::PassError;
+use crate::devices::virtio::CreateDeviceError;
 use crate::devices::virtio::transport::TransportError;
-use crate::devices::virtio::{self, CreateDeviceError};
 use crate::report::chain;
 use crate::save::SaveError;
 
@@ -52,7 +53,7 @@ pub(super) enum Trouble {
     #[error("guest memory is still being loaded from the saved state")]
     MemoryComes,
     #[error("could not grow the disk")]
-    Resize(#[from] virtio::block::ResizeError),
+    Resize(#[from] ResizeError),
     #[error("a device or memory hot-plug operation is in progress")]
     Changing,
     #[error("the VM's hardware changed during the operation")]

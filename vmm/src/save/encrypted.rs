@@ -65,7 +65,7 @@ mod tests {
 
         let other = Key::generate().unwrap();
         for (key, cause) in [(None, "no key"), (Some(&other), "key is wrong")] {
-            let opened = SavedFile::with_key(file.try_clone().unwrap(), key, None);
+            let opened = SavedFile::open(file.try_clone().unwrap(), key, None);
             let error = opened.map(drop).unwrap_err().to_string();
             assert!(error.contains(cause), "{error}");
         }

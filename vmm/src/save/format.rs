@@ -247,19 +247,11 @@ impl Cover {
         file.sync_data()
     }
 
-    /// Goes to where the file's records begin.
+    /// Seeks to the file's first record. Returns whether the file is encrypted.
     ///
     /// # Errors
     /// It is no file with a saved machine, or none to go on from.
-    pub fn open(file: &mut File) -> Result<(), FormatError> {
-        match Self::open_any(file)? {
-            true => Err(FormatError::NoKey),
-            false => Ok(()),
-        }
-    }
-
-    /// Like [`Self::open`], but also accepts an encrypted file. Returns whether it is one.
-    pub(super) fn open_any(file: &mut File) -> Result<bool, FormatError> {
+    pub fn open(file: &mut File) -> Result<bool, FormatError> {
         let mut cover = [0; COVER_BYTES];
         file.read_exact_at(&mut cover, 0)?;
         if cover.starts_with(&VOID) {
@@ -388,7 +380,7 @@ mod tests {
     #[test]
     fn a_file_is_whole_once_it_has_its_cover_until_it_is_void() {
         let mut file = tempfile::tempfile().unwrap();
-        let open = |file: &mut File| Cover::open(file).map(|()| file.stream_position().unwrap());
+        let open = |file: &mut File| Cover::open(file).map(|_| file.stream_position().unwrap());
         assert!(matches!(open(&mut file), Err(FormatError::Truncated)));
         file.write_all_at(&example(), 9000).unwrap();
         assert!(matches!(open(&mut file), Err(FormatError::Other)));

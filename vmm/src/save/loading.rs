@@ -26,13 +26,13 @@ use super::format::FormatError;
 use super::memory::{Image, PAGE, PIECE};
 use crate::control::ExitReason;
 use crate::event_loop::{EventLoop, Interest, Token, Wake};
+use crate::exit::ExitSignal;
 use crate::memory::residency::count_pages;
 use crate::memory::userfault::Faults;
 use crate::memory::{self, GuestMemory, HUGE_PAGE};
 use crate::metrics::{Counter, Registry};
 use crate::report::chain;
 use crate::seccomp::{self, ThreadKind};
-use crate::vm::ExitSignal;
 
 const STACK_BYTES: usize = 256 << 10;
 /// Who has waited for a page probably waits for another one soon. What nobody has asked for comes after this, and costs the guest nothing where the

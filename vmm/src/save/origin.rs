@@ -58,21 +58,17 @@ pub enum ClaimError {
 }
 
 impl SavedFile {
-    /// Reads what the machine is; the file is open for reading and writing.
+    /// Reads the description of the machine from a file that is open for reading and writing, and
+    /// may be encrypted.
     ///
     /// # Errors
     /// It is no saved machine, or none that this program can go on from.
-    pub fn of(file: File, faults: Option<OwnedFd>) -> Result<Self, RestoreError> {
-        Self::with_key(file, None, faults)
-    }
-
-    /// Like [`Self::of`], for a file that may be encrypted.
-    pub(crate) fn with_key(
+    pub fn open(
         mut file: File,
         key: Option<&Key>,
         faults: Option<OwnedFd>,
     ) -> Result<Self, RestoreError> {
-        let saved = Box::new(match Cover::open_any(&mut file)? {
+        let saved = Box::new(match Cover::open(&mut file)? {
             true => read_encrypted(&mut file, key.ok_or(FormatError::NoKey)?)?,
             false => Saved::read(BufReader::with_capacity(READ_BYTES, &file))?,
         });

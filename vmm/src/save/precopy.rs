@@ -88,20 +88,11 @@ impl Precopy {
 impl Parts {
     /// Writes the memory of a machine that may run, of which so many vCPUs are there, with what is `plugged` into its ports; until little
     /// of it changes meanwhile, or no less than before. It does not grow from now on. What was in the file is gone.
+    /// The file is encrypted if there is a key.
     ///
     /// # Errors
     /// The machine has noticed nothing. The file is to be thrown away.
     pub fn precopy(
-        &self,
-        vcpus_there: usize,
-        plugged: Plugged,
-        to: File,
-    ) -> Result<Precopy, SaveError> {
-        self.precopy_with_key(vcpus_there, plugged, to, None)
-    }
-
-    /// Like [`Self::precopy`], and encrypts the file if there is a key.
-    pub(crate) fn precopy_with_key(
         &self,
         vcpus_there: usize,
         plugged: Plugged,

@@ -46,12 +46,12 @@ impl Shape {
             has_bios: plan.has_bios(),
             is_hyperv: plan.config.hyperv,
             is_nested: plan.config.cpu.is_nested(),
-            has_vmware_tools: plan.options.vmware_tools.is_some(),
+            has_vmware_tools: plan.config.vmware_tools.is_some(),
             ram: ram
                 .map(|RamRange { start, size }| (*start, *size))
                 .collect(),
             processors: (0..plan.vcpus_max()).map(|at| plan.apic_id(at)).collect(),
-            cores_per_socket: plan.options.cores_per_socket,
+            cores_per_socket: plan.config.cores_per_socket,
             slots: slots
                 .map(|it| (it.slot, name(&plan.config, it.device)))
                 .collect(),

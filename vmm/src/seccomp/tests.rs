@@ -51,7 +51,7 @@ fn act(what: &str) {
             let volume = volume.into();
             let standstill = crate::pause::PauseConditions::new(Some(u64::MAX)).unwrap();
             apply(ThreadKind::Plug).unwrap();
-            drop(virtio::block(&config, volume, vec![], &standstill).unwrap());
+            drop(virtio::block(&config, volume, vec![], &standstill, 1).unwrap());
         }
         "below" => {
             use crate::disk::{Access, open};
@@ -84,7 +84,8 @@ fn act(what: &str) {
             };
             let config = NicConfig::over("n", vec![0], [2, 0, 0, 0, 0, 1]);
             apply(ThreadKind::Plug).unwrap();
-            drop(virtio::net(&config, vec![tap]).unwrap());
+            let taps = virtio::open_taps(&config, vec![tap]).unwrap();
+            drop(virtio::net(&config, taps, Default::default()).unwrap());
         }
         // FIONREAD: an ioctl, but none of ours.
         "ioctl" => drop(rustix::io::ioctl_fionread(std::io::stderr())),

@@ -8,7 +8,6 @@ use kvm_ioctls::VcpuFd;
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::arch::x86_64::hyperv;
-use crate::config::Options;
 use crate::control::GuestCrash;
 use crate::crash::CrashRecord;
 use crate::memory::GuestMemory;
@@ -35,13 +34,13 @@ impl Diagnostics {
     pub(crate) fn new(
         crash: CrashRecord,
         memory: Arc<GuestMemory>,
-        options: &Options,
+        ignores_unknown_msrs: bool,
         metrics: &Registry,
     ) -> Self {
         Self {
             crash,
             memory,
-            ignores_unknown_msrs: options.ignore_unknown_msrs,
+            ignores_unknown_msrs,
             logged_msrs: Mutex::default(),
             unknown_msr_accesses: metrics.counter("unknown_msr_accesses_total"),
         }
@@ -167,8 +166,7 @@ mod tests {
             size: 1 << 20,
         };
         let memory = Arc::new(crate::memory::create(&[ram]).unwrap());
-        let diagnostics =
-            Diagnostics::new(crash, memory, &Options::default(), &Registry::default());
+        let diagnostics = Diagnostics::new(crash, memory, false, &Registry::default());
         let first = diagnostics.unknown_msr_line(0x1a2, Some(5)).unwrap();
         assert_eq!(
             first,

@@ -189,7 +189,13 @@ impl Vm {
             .chain(self.lease_expired.then_some(Event::LeaseOver))
             .chain(self.disk_wait())
             .chain(panic.then_some(Event::GuestPanicked))
-            .chain(self.machine.panic.crash().get().map(Event::guest_crashed))
+            .chain(
+                self.machine
+                    .panic
+                    .crash()
+                    .get()
+                    .map(|crash| Event::GuestCrashed { crash }),
+            )
             .chain(self.tpm_failed())
             .chain(self.folder_failed())
             .chain(self.health_greeting())
@@ -225,7 +231,7 @@ impl Vm {
             if self.state != State::Exited {
                 reporter.report(self.state, None);
             }
-            let event = Message::Event(Event::guest_crashed(crash));
+            let event = Message::Event(Event::GuestCrashed { crash });
             self.control.broadcast(&self.events, &event);
         }
         if self.machine.panic.wake().clear() {

@@ -83,7 +83,6 @@ impl Vm {
             | Operation::PointInTime(_)
             | Operation::AddDisk(_)
             | Operation::AddNic(_)
-            | Operation::AddWithOptions { .. }
             | Operation::AddPci { .. }
             | Operation::Remove { .. }
             | Operation::Devices

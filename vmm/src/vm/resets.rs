@@ -46,9 +46,6 @@ impl Vm {
 
     /// Refuses an operation that would block until the storage responds.
     pub(super) fn check_storage_for(&self, operation: &Operation) -> Result<(), Outcome> {
-        if let Operation::AddWithOptions { add, .. } = operation {
-            return self.check_storage_for(add);
-        }
         let needs_storage = matches!(
             operation,
             Operation::Save

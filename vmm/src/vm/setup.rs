@@ -5,7 +5,7 @@ use std::time::Instant;
 use super::clock::ReportLimiter;
 use super::{Migration, Vm, events};
 use crate::builder::{self, BuildError};
-use crate::config::{Options, VmmConfig};
+use crate::config::VmmConfig;
 use crate::control::State;
 use crate::control::server::Server;
 use crate::devices::serial::kept::KeptOutput;
@@ -21,25 +21,20 @@ use crate::save::succession::Predecessor;
 use crate::seccomp::{self, ThreadKind};
 
 impl Vm {
-    pub(super) fn build(
-        mut config: VmmConfig,
-        options: Options,
-        started: Instant,
-    ) -> Result<Self, BuildError> {
+    pub(super) fn build(mut config: VmmConfig, started: Instant) -> Result<Self, BuildError> {
         let logs = std::mem::take(&mut config.checkpoints);
         let mut inventory = Inventory::of(&config)?;
         let handshake = accept_migration(&config)?;
         let hello = handshake.as_ref().map(|handshake| &handshake.hello);
         let (origin, plan) = plan(config, hello)?;
-        let plan = plan.with_options(options)?;
-        inventory.set_layout(&plan)?;
+        inventory.set_layout(&plan);
         let control = fds::take("the control socket", plan.config.control_fd)?;
         let serial = fds::take("the serial socket", plan.config.serial_fd)?;
         let output = fds::take_optional("the console output file", plan.config.output_fd)?;
         let dump = fds::take_optional("the dump file", plan.config.dump_fd)?;
         let checkpoints = fds::take_optional("the checkpoint file", plan.config.checkpoints_fd)?;
         let vcpus = hello.map_or(plan.config.vcpus.into(), |hello| hello.vcpus);
-        let machine = builder::build_with_vcpus(&plan, origin, inventory, started, vcpus)?;
+        let machine = builder::build(&plan, origin, inventory, started, vcpus)?;
         machine.standstill.disks.restore_logs(&logs);
         // During a handover, the old process may have written to this file until now.
         let output = output.map(|file| KeptOutput::new(file.into()));
@@ -98,7 +93,7 @@ fn plan(
             let faults = fds::take_optional("the host's userfaultfd", config.userfault_fd);
             let file = fds::take("the saved state", fd)?.into();
             let key = config.saved_key.take();
-            let file = SavedFile::with_key(file, key.as_ref(), faults?)?;
+            let file = SavedFile::open(file, key.as_ref(), faults?)?;
             file.saved().size(&mut config);
             let plan = MachinePlan::going_on(config, file.saved().plugged())?;
             (Some(Origin::File(file)), plan)

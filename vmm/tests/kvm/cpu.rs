@@ -146,7 +146,9 @@ fn a_guest_that_booted_without_the_state_of_its_protection_keys_gains_it() {
     let vm = kvm.create_vm().unwrap();
     vm.create_irq_chip().unwrap();
     let vcpu = vm.create_vcpu(0).unwrap();
-    let mut cpuid = host.guest_cpuid(&CpuModel::V3).unwrap();
+    let mut cpuid = host
+        .guest_cpuid(&CpuModel::V3, MachineType::Q35Lqx4)
+        .unwrap();
     let seven = cpuid.as_mut_slice().iter_mut().find(|it| it.function == 7);
     seven.unwrap().ecx |= 1 << 3;
     vcpu.set_cpuid2(&cpuid).unwrap();
@@ -284,8 +286,12 @@ fn state_with_the_msrs_of_another_cpu_generation_is_restored() {
     let vm = kvm.create_vm().unwrap();
     vm.create_irq_chip().unwrap();
     let vcpu = vm.create_vcpu(0).unwrap();
-    vcpu.set_cpuid2(&host.guest_cpuid(&CpuModel::V2).unwrap())
-        .unwrap();
+    vcpu.set_cpuid2(
+        &host
+            .guest_cpuid(&CpuModel::V2, MachineType::Q35Lqx4)
+            .unwrap(),
+    )
+    .unwrap();
     assert!(!msr_indexes(&kvm, false).unwrap().contains(&0x345));
     // Earlier versions saved every register that KVM lists, apart from Hyper-V's.
     let mut listed = kvm.get_msr_index_list().unwrap().as_slice().to_vec();

@@ -34,7 +34,7 @@ fn blue_screen(on_panic: OnPanic, then: fn(Code) -> Code) -> (Guest, GuestCrash,
     let mut crash = GuestCrash::default();
     let [stop_code, parameters @ ..] = BUG_CHECK;
     (crash.stop_code, crash.parameters) = (Some(stop_code), parameters);
-    guest.wait_event(&Event::guest_crashed(crash));
+    guest.wait_event(&Event::GuestCrashed { crash });
     guest.wait_output(">");
     assert_eq!(guest.status().crash, Some(Box::new(crash)));
     assert_eq!(dump.path().metadata().unwrap().len(), 0);
@@ -67,7 +67,7 @@ fn a_blue_screen_survives_an_upgrade_and_a_requested_reset_is_no_panic() {
     let (guest, crash, _) = blue_screen(OnPanic::End, reset);
     let mut guest = guest.hand_over();
     guest.events.clear();
-    guest.wait_event(&Event::guest_crashed(crash));
+    guest.wait_event(&Event::GuestCrashed { crash });
     guest.type_in("x");
     assert_eq!(guest.wait_end().0, ExitReason::GuestPanic);
 
@@ -90,7 +90,7 @@ fn an_unknown_msr_faults_unless_the_vm_ignores_it() {
         assert_eq!(guest.wait_end(), (ExitReason::TripleFault, String::new()));
 
         let mut spec = Spec::program(&program);
-        spec.options.ignore_unknown_msrs = true;
+        spec.ignore_unknown_msrs = true;
         let mut guest = Guest::start(kvm().unwrap(), spec);
         assert_eq!(guest.wait_output(">"), shown);
         assert_eq!(guest.metric("unknown_msr_accesses_total"), 1);

@@ -4,8 +4,8 @@
 
 use std::os::fd::{AsFd, IntoRawFd};
 
-use vmm::config::{DeviceOptions, DiskBus, MachineType, NicConfig};
-use vmm::control::{DeviceKind, ExitReason, Operation};
+use vmm::config::{DiskBus, DiskIdentity, MachineType, NicConfig};
+use vmm::control::{ExitReason, Operation};
 
 use crate::guest::shell::{Shell, modules_of};
 use crate::guest::tap::tap;
@@ -17,12 +17,13 @@ const DRIVERS: &str = "virtio_ring virtio virtio_pci_legacy_dev virtio_pci_moder
     virtio_scsi vmw_pvscsi libata libahci ahci nvme-auth nvme-core nvme";
 const SERIAL: &str = "VMware-42 17 4c 3e ec 05 e3 23-fd 4b 7d 0e 7e 9b bc d0";
 
-fn identity(name: &str, wwn: &[u8]) -> DeviceOptions {
-    let mut options = DeviceOptions::default();
-    let disk = &mut options.identity;
-    (disk.vendor, disk.product) = ("Acme".into(), format!("Disk {name}"));
-    (disk.serial, disk.wwn) = (format!("serial-{name}"), wwn.into());
-    options
+fn identity(name: &str, wwn: &[u8]) -> DiskIdentity {
+    DiskIdentity {
+        vendor: "Acme".into(),
+        product: format!("Disk {name}"),
+        serial: format!("serial-{name}"),
+        wwn: wwn.into(),
+    }
 }
 
 /// What Linux knows of the SCSI disk whose model is `Disk NAME`, after asking it again.
@@ -67,21 +68,19 @@ fn linux_reads_its_identity_also_after_hot_add_and_a_handover() {
             NicConfig::over("port", vec![second.into_raw_fd()], [2, 0, 0, 0, 0, 2]),
         ],
         pci_slots: vec![("nic.port", 30)],
+        cores_per_socket: 2,
+        vmware_uuid_order: true,
+        smbios: vec![
+            ("bios_version", "6.00"),
+            ("sys_vendor", "VMware, Inc."),
+            ("product_name", "VMware7,1"),
+            ("product_serial", SERIAL),
+            ("product_family", "Family"),
+            ("board_name", "Board"),
+            ("chassis_asset_tag", "Tag"),
+        ],
         ..Spec::linux(&kernel, initrd)
     };
-    let options = &mut spec.options;
-    (options.cores_per_socket, options.vmware_uuid_order) = (2, true);
-    for (key, text) in [
-        ("bios_version", "6.00"),
-        ("sys_vendor", "VMware, Inc."),
-        ("product_name", "VMware7,1"),
-        ("product_serial", SERIAL),
-        ("product_family", "Family"),
-        ("board_name", "Board"),
-        ("chassis_asset_tag", "Tag"),
-    ] {
-        options.smbios.insert(key.into(), text.into());
-    }
     for (name, wwn) in [
         ("pvscsi", &[0x61; 16][..]),
         ("scsi", &[]),
@@ -89,12 +88,11 @@ fn linux_reads_its_identity_also_after_hot_add_and_a_handover() {
         ("nvme", &[0xec; 16]),
         ("virtio", &[]),
     ] {
-        options.set_device(DeviceKind::Disk, name, identity(name, wwn));
+        let disk = spec.disks.iter_mut().find(|disk| disk.id == name);
+        disk.unwrap().identity = identity(name, wwn);
     }
-    for (number, name) in (0..).zip(["root", "port"]) {
-        let mut nic = DeviceOptions::default();
+    for (number, nic) in (0..).zip(&mut spec.nics) {
         (nic.acpi_index, nic.acpi_label) = (16_780_032 + number, format!("Ethernet{number}"));
-        options.set_device(DeviceKind::Nic, name, nic);
     }
     let mut shell = Shell::of(Guest::start(kvm, spec));
 
@@ -128,8 +126,9 @@ fn linux_reads_its_identity_also_after_hot_add_and_a_handover() {
         )
     );
 
-    let late = pvscsi::disk("late", (0, 1), &volumes[5]);
-    let add = Operation::AddDisk(late).with_options(identity("late", &[0x62; 16]));
+    let mut late = pvscsi::disk("late", (0, 1), &volumes[5]);
+    late.identity = identity("late", &[0x62; 16]);
+    let add = Operation::AddDisk(late);
     let volume = opened(&volumes[5]);
     shell.guest.ask_with(add, &[volume.as_fd()]).unwrap();
     scsi(&mut shell, "late");

@@ -136,7 +136,8 @@ fn driver(parts: &[RamRange]) -> Option<Driver> {
         ..NicConfig::over("lan", vec![0], [2, 0, 0, 0, 0, 1])
     };
     let vhost = vmm::fds::take("vhost-net", vhost).unwrap();
-    let (device, _) = virtio::net(&config, vec![tap, vhost]).unwrap();
+    let taps = virtio::open_taps(&config, vec![tap, vhost]).unwrap();
+    let (device, _) = virtio::net(&config, taps, Default::default()).unwrap();
     let memory = Arc::new(memory::create(parts).unwrap());
     let links = Arc::new(Links::default());
     let interrupts = Arc::new(Interrupts::new(links.clone()));

@@ -52,7 +52,7 @@ pub(crate) fn add_tools(spec: &mut Spec, value: &str, writes: Option<&File>) -> 
     let mut tools = ToolsConfig::new(listener.into_raw_fd());
     tools.guestinfo_fd = Some(guestinfo(value).into_raw_fd());
     tools.writes_fd = writes.map(|file| opened(file).into_raw_fd());
-    spec.options.vmware_tools = Some(tools);
+    spec.vmware_tools = Some(tools);
     address
 }
 

@@ -3,7 +3,7 @@
 use crate::import_checks::{ImportSourceCheck, ImportSourceReport};
 use crate::import_plans::{
     ImportPlan, ImportPlanCreate, ImportPlanCutover, ImportPlanCutoverCancel, ImportPlanPreview,
-    ImportPlanRequest, ImportPlanRetry, ImportPlanRollback, ImportPlanStart, ImportPlanUpdate,
+    ImportPlanRetry, ImportPlanRollback, ImportPlanStart, ImportPlanUpdate,
 };
 use crate::import_sources::{
     ImportSnapshot, ImportSnapshotAbandon, ImportSource, ImportSourceCertificate,
@@ -41,9 +41,9 @@ endpoints! {
     /// Returns an import plan with the progress of its VMs.
     import_plan_get(plan): imports Get "/import-plans/{plan}", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<ImportPlan>;
     /// Reports what a plan would keep, change and refuse for each VM, without creating it.
-    import_plan_preview(): imports Post "/import-plan-previews", [ClusterAdmin on Cluster], AnyHost, Run, Json<ImportPlanCreate> => 200 Json<ImportPlanPreview> { import_plan_preview_with: ImportPlanRequest };
+    import_plan_preview(): imports Post "/import-plan-previews", [ClusterAdmin on Cluster], AnyHost, Run, Json<ImportPlanCreate> => 200 Json<ImportPlanPreview>;
     /// Creates an import plan. Nothing is imported until the plan is started.
-    import_plan_create(): imports Post "/import-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ImportPlanCreate> => 201 Json<ImportPlan> { import_plan_create_with: ImportPlanRequest };
+    import_plan_create(): imports Post "/import-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ImportPlanCreate> => 201 Json<ImportPlan>;
     /// Changes a plan's mappings or limits.
     import_plan_update(plan): imports Patch "/import-plans/{plan}", [ClusterAdmin on Cluster], AnyHost, Run, Json<ImportPlanUpdate> => 200 Json<ImportPlan>;
     /// Begins the cutover of all or some of a plan's VMs. In `warm` mode, begins only their copy.

@@ -17,7 +17,7 @@ use crate::monitoring::{Alert, History, StorageCapacity, Webhook, WebhookSet};
 use crate::recovery::{BackupCreate, Founded, Recovery, RestoreCheck, RestoreReport};
 use crate::risks::{CapacityForecast, Risk, RiskUpdate};
 use crate::sensors::HostSensors;
-use crate::syslog::{Syslog, SyslogRequest, SyslogSettings};
+use crate::syslog::{Syslog, SyslogSettings};
 use crate::system::{LogLine, NetworkSettings, PowerRequest, System};
 use crate::tasks::Task;
 use crate::users::AuditRecord;
@@ -165,7 +165,7 @@ endpoints! {
     /// Returns the syslog server and each host's delivery status.
     syslog_get(): monitoring Get "/syslog", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Syslog>;
     /// Forwards audit records and host logs to a syslog server.
-    syslog_set(): monitoring Put "/syslog", [ClusterAdmin on Cluster], AnyHost, Run, Json<SyslogSettings> => 200 Json<SyslogSettings> { syslog_set_with: SyslogRequest };
+    syslog_set(): monitoring Put "/syslog", [ClusterAdmin on Cluster], AnyHost, Run, Json<SyslogSettings> => 200 Json<SyslogSettings>;
     /// Stops forwarding to the syslog server.
     syslog_delete(): monitoring Delete "/syslog", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 204 NoBody;
 

@@ -1,15 +1,15 @@
 //! Endpoints for images, templates, backups, volumes, exports and pools.
 
-use crate::appliances::{VmImport, VmImportPreview, VmImportRequest};
+use crate::appliances::{VmImport, VmImportPreview};
 use crate::backup_exports::{BackupExport, BackupExportCreate, BackupExportCreated};
 use crate::backup_files::BackupFileListing;
 use crate::backup_schedules::{
-    BackupAgeLimit, BackupSchedule, BackupScheduleRequest, BackupScheduleRun, BackupScheduleSpec,
+    BackupAgeLimit, BackupSchedule, BackupScheduleRun, BackupScheduleSpec,
 };
 use crate::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
 use crate::backups::{
     BackupDiskAttach, BackupDiskRestore, VmBackup, VmBackupCreate, VmBackupUpdate, VmRestore,
-    VmRestoreMapped, VmRestoreMappedRequest, VmRestorePreview, VmRestoreRequest, VmRestoreStarted,
+    VmRestoreMapped, VmRestorePreview, VmRestoreStarted,
 };
 use crate::configuration_backups::{
     ConfigurationBackup, ConfigurationBackupSet, ConfigurationSource, StoredConfiguration,
@@ -28,11 +28,10 @@ use crate::pools::{
 };
 use crate::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
 use crate::space::OvercommitSet;
-use crate::stored_vms::{PoolAttach, StoredVms, VmRegister, VmRegisterRequest, VmRegistered};
+use crate::stored_vms::{PoolAttach, StoredVms, VmRegister, VmRegistered};
 use crate::survey::{FindingSelect, StorageSurvey, SurveyStart};
 use crate::templates::{
-    Template, TemplateCreate, TemplateCreateRequest, TemplateDeploy, TemplateDeployRequest,
-    TemplateDeployed, TemplateUpdate,
+    Template, TemplateCreate, TemplateDeploy, TemplateDeployed, TemplateUpdate,
 };
 use crate::vms::{Vm, VmMade};
 use crate::volumes::{Volume, VolumeCreate, VolumeMove, VolumeMovePreview, VolumeUpdate};
@@ -68,9 +67,9 @@ endpoints! {
     image_download(..): images Get "/images/{image}/content", [Export on Image], ImageHost, Run, NoBody => 200 Octets;
     /// Imports an OVA as a stopped VM with new volumes. The VM can be started when the tasks
     /// complete.
-    vm_import(image): images Post "/images/{image}/import", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 202 Json<VmMade> { vm_import_with: VmImportRequest };
+    vm_import(image): images Post "/images/{image}/import", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 202 Json<VmMade>;
     /// Returns the VM and the warnings that an import would produce. Changes nothing.
-    vm_import_preview(image): images Post "/images/{image}/import/preview", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 200 Json<VmImportPreview> { vm_import_preview_with: VmImportRequest };
+    vm_import_preview(image): images Post "/images/{image}/import/preview", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 200 Json<VmImportPreview>;
     /// Renames an image.
     image_update(image): images Patch "/images/{image}", [ImageManage on Image], AnyHost, Run, Json<ImageUpdate> => 200 Json<Image>;
     /// Deletes an image.
@@ -81,11 +80,11 @@ endpoints! {
     /// Returns a template.
     template_get(template): templates Get "/templates/{template}", [View on Template], AnyHost, Run, NoBody => 200 Json<Template>;
     /// Creates a template from a disk image, or from a copy of a VM.
-    template_create(): templates Post "/templates", [ImageManage on Project], AnyHost, Run, Json<TemplateCreate> => 202 JsonAccepted<Template> { template_create_with: TemplateCreateRequest };
+    template_create(): templates Post "/templates", [ImageManage on Project], AnyHost, Run, Json<TemplateCreate> => 202 JsonAccepted<Template>;
     /// Renames a template.
     template_update(template): templates Patch "/templates/{template}", [ImageManage on Template], AnyHost, Run, Json<TemplateUpdate> => 200 Json<Template>;
     /// Creates stopped VMs from a template. Each can be started when its tasks complete.
-    template_deploy(template): templates Post "/templates/{template}/deploy", [VmCreate on Project from Template], AnyHost, Run, Json<TemplateDeploy> => 202 Json<TemplateDeployed> { template_deploy_with: TemplateDeployRequest };
+    template_deploy(template): templates Post "/templates/{template}/deploy", [VmCreate on Project from Template], AnyHost, Run, Json<TemplateDeploy> => 202 Json<TemplateDeployed>;
     /// Deletes a template. Images that were copied from a VM are deleted with their last linked clone.
     template_delete(template): templates Delete "/templates/{template}", [ImageManage on Template], AnyHost, Run, NoBody => 204 NoBody;
 
@@ -115,11 +114,11 @@ endpoints! {
     /// Reads all data of a backup and checks its integrity.
     vm_backup_verify(backup): backups Post "/backups/{backup}/verify", [BackupManage on Backup], AnyHost, Run, NoBody => 202 JsonAccepted<VmBackup>;
     /// Restores a backup in place or as a new VM.
-    vm_backup_restore(backup): backups Post "/backups/{backup}/restore", [BackupRestore on Backup], AnyHost, Run, Json<VmRestore> => 202 Json<VmRestoreStarted> { vm_backup_restore_with: VmRestoreRequest };
+    vm_backup_restore(backup): backups Post "/backups/{backup}/restore", [BackupRestore on Backup], AnyHost, Run, Json<VmRestore> => 202 Json<VmRestoreStarted>;
     /// Restores a backup with other security groups.
-    vm_backup_restore_mapped(backup): backups Post "/backups/{backup}/restore/mapped", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 202 Json<VmRestoreStarted> { vm_backup_restore_mapped_with: VmRestoreMappedRequest };
+    vm_backup_restore_mapped(backup): backups Post "/backups/{backup}/restore/mapped", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 202 Json<VmRestoreStarted>;
     /// Checks a restore and lists its warnings, without changing anything.
-    vm_backup_restore_preview(backup): backups Post "/backups/{backup}/restore/preview", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 200 Json<VmRestorePreview> { vm_backup_restore_preview_with: VmRestoreMappedRequest };
+    vm_backup_restore_preview(backup): backups Post "/backups/{backup}/restore/preview", [BackupRestore on Backup], AnyHost, Run, Json<VmRestoreMapped> => 200 Json<VmRestorePreview>;
     /// Restores one disk of a backup to a new volume.
     vm_backup_restore_disk(backup): backups Post "/backups/{backup}/restore-disk", [BackupRestore on Backup], AnyHost, Run, Json<BackupDiskRestore> => 202 JsonAccepted<Volume>;
     /// Attaches one disk of a backup to a VM, read-only. Detaching the disk deletes its volume.
@@ -141,9 +140,9 @@ endpoints! {
     /// Returns a backup schedule.
     backup_schedule_get(schedule): backups Get "/backup-schedules/{schedule}", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<BackupSchedule>;
     /// Creates a backup schedule.
-    backup_schedule_create(): backups Post "/backup-schedules", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 201 Json<BackupSchedule> { backup_schedule_create_with: BackupScheduleRequest };
+    backup_schedule_create(): backups Post "/backup-schedules", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 201 Json<BackupSchedule>;
     /// Replaces the settings of a backup schedule.
-    backup_schedule_update(schedule): backups Put "/backup-schedules/{schedule}", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 200 Json<BackupSchedule> { backup_schedule_update_with: BackupScheduleRequest };
+    backup_schedule_update(schedule): backups Put "/backup-schedules/{schedule}", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupScheduleSpec> => 200 Json<BackupSchedule>;
     /// Sets the age at which a schedule's backups are deleted, including those of deleted VMs.
     backup_schedule_age_limit_set(schedule): backups Put "/backup-schedules/{schedule}/age-limit", [ClusterAdmin on Cluster], AnyHost, Run, Json<BackupAgeLimit> => 200 Json<BackupSchedule>;
     /// Runs a backup schedule now.
@@ -219,7 +218,7 @@ endpoints! {
     /// Reads the definitions in a shared pool, and returns the VMs that can be registered.
     pool_vm_list(pool): pools Get "/pools/{pool}/stored-vms", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<StoredVms>;
     /// Registers such a VM, stopped, with its disks, snapshots, UEFI variables and TPM state.
-    pool_vm_register(pool, id): pools Post "/pools/{pool}/stored-vms/{id}/register", [ClusterAdmin on Cluster], AnyHost, Run, Json<VmRegister> => 200 Json<VmRegistered> { pool_vm_register_with: VmRegisterRequest };
+    pool_vm_register(pool, id): pools Post "/pools/{pool}/stored-vms/{id}/register", [ClusterAdmin on Cluster], AnyHost, Run, Json<VmRegister> => 200 Json<VmRegistered>;
     /// Previews a replicated pool, or additional disks for it, and refuses what creating or
     /// changing the pool would refuse. Changes nothing.
     pool_plan(): pools Post "/pool-plans", [ClusterAdmin on Cluster], AnyHost, Run, Json<ReplicationPlanRequest> => 200 Json<ReplicationPlan>;

@@ -12,16 +12,14 @@ use crate::migration::{MigrationPlan, VmMigrate};
 use crate::pci::PciSpec;
 use crate::schedules::{Schedule, ScheduleSpec};
 use crate::snapshots::{
-    Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRequest, SnapshotRevert,
-    SnapshotRevertPreview, SnapshotUpdate,
+    Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRevert, SnapshotRevertPreview, SnapshotUpdate,
 };
 use crate::space::FirmwareStateSelect;
 use crate::verification::{Verification, VerificationRequest, VerificationStatus};
 use crate::vms::{
-    Can, CdromSpec, DiskBusSet, DiskDefinition, DiskSpec, DiskUpdate, MemorySet, MemoryTarget,
-    NicChange, NicDefinition, NicModelSet, NicSpec, NicUpdate, SettingDescription, VcpusSet, Vm,
-    VmApplied, VmApply, VmApplyRequest, VmClone, VmCloneRequest, VmCreate, VmDefinition, VmMade,
-    VmMove, VmPatch, VmRenewed, VmUpdate,
+    Can, CdromSpec, DiskBusSet, DiskSpec, DiskUpdate, MemorySet, MemoryTarget, NicModelSet,
+    NicSpec, NicUpdate, SettingDescription, VcpusSet, Vm, VmApplied, VmApply, VmClone, VmCreate,
+    VmMade, VmMove, VmRenewed, VmUpdate,
 };
 
 const BRIEF: Query = Query {
@@ -55,12 +53,12 @@ endpoints! {
     /// Describes each setting of a VM, a disk and a NIC: its label, its bounds, and when it can change.
     vm_setting_list(): vms Get "/vm-settings", [Authenticated], AnyHost, Run, NoBody => 200 JsonList<SettingDescription>;
     /// Creates a stopped VM.
-    vm_create(): vms Post "/vms", [VmCreate on Project], AnyHost, Run, Json<VmCreate> => 201 Json<Vm> { vm_create_with: VmDefinition };
+    vm_create(): vms Post "/vms", [VmCreate on Project], AnyHost, Run, Json<VmCreate> => 201 Json<Vm>;
     /// Updates or renames a VM. Hardware changes require the VM to be stopped.
-    vm_update(vm): vms Patch "/vms/{vm}", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm> { vm_update_with: VmPatch };
+    vm_update(vm): vms Patch "/vms/{vm}", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm>;
     /// Updates a VM, and stores the settings that cannot change now for its next start. Sending a
     /// setting's present value discards its pending change. Does not accept `disks` or `nics`.
-    vm_pending_update(vm): vms Patch "/vms/{vm}/pending", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm> { vm_pending_update_with: VmPatch };
+    vm_pending_update(vm): vms Patch "/vms/{vm}/pending", [VmConfigure on Vm], AnyHost, Run, Json<VmUpdate> => 200 Json<Vm>;
     /// Stores a disk's bus for the VM's next start.
     vm_pending_disk_set(vm, volume): vms Put "/vms/{vm}/pending/disks/{volume}", [VmConfigure on Vm], AnyHost, Run, Json<DiskBusSet> => 200 Json<Vm>;
     /// Stores a NIC's model for the VM's next start.
@@ -69,7 +67,7 @@ endpoints! {
     vm_pending_discard(vm): vms Delete "/vms/{vm}/pending", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Brings a VM to a desired configuration, with all changes or none, and reports the changes.
     /// The VM may be running. Supports a dry run.
-    vm_apply(vm): vms Post "/vms/{vm}/apply", [VmConfigure on Vm], AnyHost, Run, Json<VmApply> => 200 Json<VmApplied> { vm_apply_with: VmApplyRequest };
+    vm_apply(vm): vms Post "/vms/{vm}/apply", [VmConfigure on Vm], AnyHost, Run, Json<VmApply> => 200 Json<VmApplied>;
     /// Inserts or ejects a CD-ROM image. The VM may be running.
     vm_medium_set(vm, drive): vms Put "/vms/{vm}/cdroms/{drive}", [VmConfigure on Vm], AnyHost, Run, Json<CdromSpec> => 200 Json<Vm>;
     /// Replaces a VM's cloud-init settings, which the guest applies at its next start. The VM must be
@@ -83,7 +81,7 @@ endpoints! {
     vm_answer_file_delete(vm): vms Delete "/vms/{vm}/answer-file", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Creates a full clone of a VM, which may be running, or of a snapshot. The clone can be
     /// started when the tasks complete.
-    vm_clone(vm): vms Post "/vms/{vm}/clone", [VmCreate on Vm], AnyHost, Run, Json<VmClone> => 202 Json<VmMade> { vm_clone_with: VmCloneRequest };
+    vm_clone(vm): vms Post "/vms/{vm}/clone", [VmCreate on Vm], AnyHost, Run, Json<VmClone> => 202 Json<VmMade>;
     /// Moves a VM that is not running to another host (cold migration). If local disks have to be
     /// copied, the returned VM has a `migration_task`, and changes hosts when that task completes.
     vm_move(vm): vms Post "/vms/{vm}/move", [VmMigrate on Vm], AnyHost, Run, Json<VmMove> => 200 Json<Vm>;
@@ -110,7 +108,7 @@ endpoints! {
     /// Shuts down and restarts a VM.
     vm_reboot(vm): vms Post "/vms/{vm}/reboot", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, TIMEOUT;
     /// Attaches a disk. For a running VM, the task completes when the disk is hot-added.
-    vm_disk_add(vm): vms Post "/vms/{vm}/disks", [VmConfigure on Vm], AnyHost, Run, Json<DiskSpec> => 202 JsonAccepted<Vm> { vm_disk_add_with: DiskDefinition };
+    vm_disk_add(vm): vms Post "/vms/{vm}/disks", [VmConfigure on Vm], AnyHost, Run, Json<DiskSpec> => 202 JsonAccepted<Vm>;
     /// Sets a disk's I/O limits. The VM may be running; the task completes when the limits apply.
     vm_disk_update(vm, volume): vms Patch "/vms/{vm}/disks/{volume}", [VmConfigure on Vm], AnyHost, Run, Json<DiskUpdate> => 202 JsonAccepted<Vm>;
     /// Moves a disk of a stopped VM to another bus. The volume, the PCI slot and the boot order stay,
@@ -119,10 +117,10 @@ endpoints! {
     /// Detaches a disk. For a running VM, the task fails if the guest does not release the disk.
     vm_disk_remove(..): vms Delete "/vms/{vm}/disks/{volume}", [VmConfigure on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FORCE;
     /// Attaches a NIC. For a running VM, the task completes when the NIC is hot-added.
-    vm_nic_add(vm): vms Post "/vms/{vm}/nics", [VmConfigure on Vm], AnyHost, Run, Json<NicSpec> => 202 JsonAccepted<Vm> { vm_nic_add_with: NicDefinition };
+    vm_nic_add(vm): vms Post "/vms/{vm}/nics", [VmConfigure on Vm], AnyHost, Run, Json<NicSpec> => 202 JsonAccepted<Vm>;
     /// Sets a NIC's rate limits, or connects or disconnects it. The VM may be running; the task
     /// completes when the change is in effect.
-    vm_nic_update(vm, mac): vms Patch "/vms/{vm}/nics/{mac}", [VmConfigure on Vm], AnyHost, Run, Json<NicUpdate> => 202 JsonAccepted<Vm> { vm_nic_update_with: NicChange };
+    vm_nic_update(vm, mac): vms Patch "/vms/{vm}/nics/{mac}", [VmConfigure on Vm], AnyHost, Run, Json<NicUpdate> => 202 JsonAccepted<Vm>;
     /// Changes the model of a stopped VM's NIC. The MAC address, the PCI slot, the slot number and
     /// the boot order stay.
     vm_nic_model_set(vm, mac): vms Put "/vms/{vm}/nics/{mac}/model", [VmConfigure on Vm], AnyHost, Run, Json<NicModelSet> => 202 JsonAccepted<Vm>;
@@ -142,7 +140,7 @@ endpoints! {
     vm_snapshot_update(vm, snapshot): vms Patch "/vms/{vm}/snapshots/{snapshot}", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotUpdate> => 200 Json<Snapshot>;
     /// Creates a snapshot of a VM's disks, UEFI variables and, optionally, memory. The VM may be
     /// running. The snapshot exists when the task completes.
-    vm_snapshot_take(vm): vms Post "/vms/{vm}/snapshots", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotCreate> => 202 JsonAccepted<Vm> { vm_snapshot_take_with: SnapshotRequest };
+    vm_snapshot_take(vm): vms Post "/vms/{vm}/snapshots", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotCreate> => 202 JsonAccepted<Vm>;
     /// Sets or removes a snapshot's expiry, and exempts the snapshot from its schedule's retention.
     vm_snapshot_expiry_set(vm, snapshot): vms Put "/vms/{vm}/snapshots/{snapshot}/expiry", [VmSnapshot on Vm], AnyHost, Run, Json<SnapshotExpiry> => 200 Json<Snapshot>;
     /// Reverts a VM to a snapshot. Its memory, and disk changes not captured in a snapshot, are

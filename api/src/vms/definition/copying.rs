@@ -6,16 +6,16 @@ use super::{Setting, VM_SETTINGS};
 use crate::ApiError;
 use crate::names::Ref;
 use crate::vms::{
-    Disk, DiskBus, DiskDefinition, DiskSpec, MachineType, Nic, NicChange, NicDefinition, NicModel,
-    NicSpec, VmDefinition, VmPatch, is_default,
+    Disk, DiskBus, DiskSpec, MachineType, Nic, NicModel, NicSpec, NicUpdate, VmCreate, VmUpdate,
+    is_default,
 };
 
 /// Selects rows of the table.
 type Rows<'a> = &'a dyn Fn(&Setting) -> bool;
 
-impl VmDefinition {
+impl VmCreate {
     /// Replaces each field that `patch` has. Fails if it has a `revision`.
-    pub fn patched(&self, patch: &VmPatch) -> serde_json::Result<Self> {
+    pub fn patched(&self, patch: &VmUpdate) -> serde_json::Result<Self> {
         // Going through text compiles only one serializer and one deserializer for each type.
         let mut merged: Value = serde_json::from_slice(&serde_json::to_vec(self)?)?;
         let changes: Value = serde_json::from_slice(&serde_json::to_vec(patch)?)?;
@@ -99,14 +99,13 @@ macro_rules! device {
     };
 }
 
-device!(DiskDefinition, Disk, disk_table, DISK_SETTINGS);
-device!(NicDefinition, Nic, nic_table, NIC_SETTINGS);
+device!(DiskSpec, Disk, disk_table, DISK_SETTINGS);
+device!(NicSpec, Nic, nic_table, NIC_SETTINGS);
 
-impl From<&Disk> for DiskDefinition {
+impl From<&Disk> for DiskSpec {
     /// The definition that results in exactly this disk.
     fn from(disk: &Disk) -> Self {
-        let mut definition = Self::from(DiskSpec {
-            volume: Ref::Id(disk.volume.0),
+        let mut definition = Self {
             read_only: disk.read_only,
             limits: disk.limits,
             bus: Some(disk.bus),
@@ -114,29 +113,30 @@ impl From<&Disk> for DiskDefinition {
             queues: disk.queues,
             on_error: disk.on_error,
             physical_sector_size: disk.physical_sector_size,
-        });
+            ..Self::new(Ref::Id(disk.volume.0))
+        };
         definition.inherit(disk);
         definition
     }
 }
 
-impl From<&Nic> for NicDefinition {
+impl From<&Nic> for NicSpec {
     /// The definition that results in exactly this NIC.
     fn from(nic: &Nic) -> Self {
-        let mut definition = Self::from(NicSpec {
-            network: Ref::Id(nic.network.0),
+        let mut definition = Self {
             mac: Some(nic.mac.clone()),
             limits: nic.limits,
             model: Some(nic.model),
             queues: nic.queues,
             security: Some(nic.security.to_spec()),
-        });
+            ..Self::new(Ref::Id(nic.network.0))
+        };
         definition.inherit(nic);
         definition
     }
 }
 
-impl From<&Nic> for NicChange {
+impl From<&Nic> for NicUpdate {
     /// The change that gives a NIC the added settings of this one.
     fn from(nic: &Nic) -> Self {
         let mut change = Self::default();

@@ -16,7 +16,7 @@ macro_rules! expand_table {
         $($input:tt)*
     ) => {
         $crate::expand_settings! {
-            // Every row, and the released fields of the definition.
+            // Every row, and the fields that precede the added ones in the definition.
             [$($n1 $r1)* $($($n2 $r2)* $($n3 $r3)*)? $($n4 $r4)*]
             [
                 $($(#[$a1])* pub $n1: $($t1)+,)*
@@ -50,9 +50,6 @@ macro_rules! expand_table {
 #[doc(hidden)]
 #[macro_export]
 macro_rules! expand_settings {
-    ($rows:tt $fields:tt $plain:tt $added:tt => released $($input:tt)*) => {
-        $crate::expand_settings! { $rows $fields $plain => $($input)* }
-    };
     (
         $rows:tt $fields:tt $({ $names:tt [$($values:tt)*] $changes:tt })+ =>
         $(#[$($attribute:tt)+])* pub struct $type:ident { $($head:tt)* } ..settings { $($tail:tt)* }
@@ -105,29 +102,24 @@ macro_rules! expand_settings {
         &[$($row_macro!($name, $row)),*]
     };
     (
-        $rows:tt [$($fields:tt)*] $plain:tt { $names:tt $values:tt $changes:tt } =>
-        $(#[$($attribute:tt)+])* pub struct $type:ident ..definition { $($tail:tt)* } $($old:tt)+
+        $rows:tt [$($fields:tt)*] $plain:tt { $names:tt [$($values:tt)*] $changes:tt } =>
+        $(#[$($attribute:tt)+])* pub struct $type:ident ..definition { $($tail:tt)* }
     ) => {
-        $crate::twins::twins! {
-            $(#[$($attribute)+])* pub struct $type { $($fields)* $($tail)* } added $values $($old)+
-        }
+        $(#[$($attribute)+])*
+        pub struct $type { $($fields)* $($tail)* $($values)* }
     };
     (
-        $rows:tt [$($fields:tt)*] $plain:tt { $names:tt $values:tt $changes:tt } =>
-        $(#[$($attribute:tt)+])* pub struct $type:ident ..device $($old:tt)+
+        $rows:tt [$($fields:tt)*] $plain:tt { $names:tt $values:tt [$($changes:tt)*] } =>
+        $(#[$($attribute:tt)+])* pub struct $type:ident ..device
     ) => {
-        $crate::twins::twins! {
-            $(#[$($attribute)+])* pub struct $type { $($fields)* } added $changes $($old)+
-        }
+        $(#[$($attribute)+])*
+        pub struct $type { $($fields)* $($changes)* }
     };
     (
-        $rows:tt $fields:tt { $_a:tt $_b:tt [$($plain:tt)*] } { $_c:tt $_d:tt $added:tt } =>
+        $rows:tt $fields:tt { $_a:tt $_b:tt [$($plain:tt)*] } { $_c:tt $_d:tt [$($added:tt)*] } =>
         $(#[$($attribute:tt)+])* pub struct $type:ident { $($head:tt)* } ..patch { $($tail:tt)* }
-        $($old:tt)+
     ) => {
-        $crate::twins::twins! {
-            $(#[$($attribute)+])* pub struct $type { $($head)* $($plain)* $($tail)* }
-            added $added $($old)+
-        }
+        $(#[$($attribute)+])*
+        pub struct $type { $($head)* $($plain)* $($tail)* $($added)* }
     };
 }

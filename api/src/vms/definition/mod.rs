@@ -1,10 +1,10 @@
 //! The one definition of a VM: what each setting is, and what operations do with it.
 //!
-//! Start with `table`. `expand` turns its rows into the fields of [`VmDefinition`], [`VmPatch`] and
+//! Start with `table`. `expand` turns its rows into the fields of [`VmCreate`], [`VmUpdate`] and
 //! their counterparts for disks and NICs, and `copying` has the operations on those types.
 //!
-//! [`VmDefinition`]: super::VmDefinition
-//! [`VmPatch`]: super::VmPatch
+//! [`VmCreate`]: super::VmCreate
+//! [`VmUpdate`]: super::VmUpdate
 
 mod copying;
 mod expand;

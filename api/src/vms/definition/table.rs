@@ -53,13 +53,13 @@ macro_rules! vm_table {
                     ("Boot", 1, Restart, VmConfigure, [Copy, Copy, Copy, Copy, Copy], []);
                 /// Disks, in guest order.
                 #[serde(default)]
-                disks: [Vec<DiskDefinition>]
+                disks: [Vec<DiskSpec>]
                     ("Disks", 1, HotPlug, VmConfigure, [Copy, Copy, Copy, Copy, Copy], [
                         entries(DISKS_MAX).hint("specify fewer devices"),
                     ]);
                 /// NICs, in guest order.
                 #[serde(default)]
-                nics: [Vec<NicDefinition>]
+                nics: [Vec<NicSpec>]
                     ("NICs", 1, HotPlug, VmConfigure, [Copy, Copy, Copy, Copy, Copy], [
                         entries(DEVICES_MAX).hint("specify fewer devices"),
                     ]);

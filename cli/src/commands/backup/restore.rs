@@ -120,7 +120,6 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
             "the restore would be accepted; nothing was changed",
         );
     }
-    // Hosts before 0.5.0 know only the first request.
     let started = match mapped.security_groups.is_empty() {
         true => client.vm_backup_restore(backup, &request).await?,
         false => client.vm_backup_restore_mapped(backup, &mapped).await?,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use api::backups::VmBackup;
 use api::client::{Client, ClientError};
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::note;
 use crate::waiting::retry;
 
@@ -17,9 +17,7 @@ pub(crate) async fn wait_for_backups(
 ) -> Result<Option<String>, Failure> {
     let began = Instant::now();
     loop {
-        // Version 0.1.0 has no backups.
-        let list = retry(async || if_supported(client.vm_backup_list().await)).await?;
-        let backups = list.map(|list| list.items).unwrap_or_default();
+        let backups = retry(async || client.vm_backup_list().await).await?.items;
         let mut affected = backups.iter().filter(|backup| is_affected(backup));
         let Some((task, backup)) = affected.find_map(|it| Some((it.task?, it))) else {
             return Ok(None);

@@ -1,8 +1,8 @@
 //! `lqx backup schedule`.
 
 use api::backup_schedules::{
-    BackupAgeLimit, BackupRetention, BackupSchedule, BackupScheduleRequest, BackupScheduleSpec,
-    BackupScope, BackupTiming, Weekday,
+    BackupAgeLimit, BackupRetention, BackupSchedule, BackupScheduleSpec, BackupScope, BackupTiming,
+    Weekday,
 };
 use api::client::Client;
 use api::names::{Name, Ref};
@@ -219,8 +219,8 @@ impl SharedSettings {
 }
 
 impl ScheduleSettings {
-    /// Applies all settings but the timing. Omits an unchanged scope, which older hosts refuse.
-    fn over(self, spec: BackupScheduleSpec, old: BackupScope) -> BackupScheduleRequest {
+    /// Applies all settings but the timing. Omits an unchanged scope.
+    fn over(self, spec: BackupScheduleSpec, old: BackupScope) -> BackupScheduleSpec {
         let (shared, mut scope) = (self.shared, old.clone());
         let mut selection = VmSelection::new(spec.vms, spec.tags, scope.projects, scope.all);
         shared.select(&mut selection);
@@ -230,7 +230,7 @@ impl ScheduleSettings {
             (None, None) => (spec.time_zone, spec.utc_offset_minutes),
             (zone, offset) => (zone, offset.unwrap_or(0)),
         };
-        let mut request = BackupScheduleRequest::from(BackupScheduleSpec {
+        BackupScheduleSpec {
             target: self.target.unwrap_or(spec.target),
             vms: selection.vms,
             tags: selection.tags,
@@ -242,10 +242,9 @@ impl ScheduleSettings {
             boot_test_seconds: self.boot_test_timeout.or(spec.boot_test_seconds),
             quiesce: shared.quiesce.or(spec.quiesce),
             paused: shared.paused.unwrap_or(spec.paused),
+            scope: (scope != old).then_some(scope),
             ..spec
-        });
-        request.scope = (scope != old).then_some(scope);
-        request
+        }
     }
 }
 
@@ -292,10 +291,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 quiesce: None,
                 paused: false,
                 revision: None,
+                scope: None,
             };
             let days = settings.max_age_days;
             let request = settings.over(defaults, BackupScope::default());
-            let schedule = client.backup_schedule_create_with(&request).await?;
+            let schedule = client.backup_schedule_create(&request).await?;
             let schedule = limit_age(client, schedule, days).await?;
             output.object(&schedule, saved(&schedule, "created"))
         }
@@ -310,7 +310,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             spec.name = name.unwrap_or(spec.name);
             let days = settings.max_age_days;
             let request = settings.over(spec, old.scope);
-            let schedule = client.backup_schedule_update_with(old.id, &request).await?;
+            let schedule = client.backup_schedule_update(old.id, &request).await?;
             let schedule = limit_age(client, schedule, days).await?;
             output.object(&schedule, saved(&schedule, "updated"))
         }

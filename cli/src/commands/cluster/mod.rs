@@ -1,6 +1,5 @@
 //! `lqx cluster` and `lqx simulate`.
 
-mod journal;
 mod recovery;
 mod shutdown;
 mod update;

@@ -4,7 +4,7 @@ use api::client::Client;
 use api::shutdown::{ClusterShutdown, ShutdownHost, ShutdownPhase, ShutdownRequest};
 use clap::Args;
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, joined, note};
 use crate::terminal::confirmed;
 use crate::waiting::{POLL_EVERY, retry};
@@ -42,8 +42,7 @@ pub(super) async fn run(
     options: &Shutdown,
     output: Output,
 ) -> Result<(), Failure> {
-    let current = if_supported(client.shutdown_get().await)?;
-    let current = current.ok_or_else(|| Failure::unsupported("cluster shutdown"))?;
+    let current = client.shutdown_get().await?;
     if options.status {
         return output.object(&current, describe(&current));
     }

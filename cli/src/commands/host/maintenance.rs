@@ -98,7 +98,7 @@ pub(super) async fn run(
 }
 
 /// Returns the host once no remaining VM can be moved, or none has been moving for `timeout`.
-pub(crate) async fn wait_for_evacuation(
+async fn wait_for_evacuation(
     client: &Client,
     id: HostId,
     timeout: Duration,
@@ -150,12 +150,12 @@ fn will_move(vm: &StayingVm) -> bool {
     )
 }
 
-pub(crate) fn remaining(host: &Host) -> &[StayingVm] {
+fn remaining(host: &Host) -> &[StayingVm] {
     host.maintenance.as_ref().map_or(&[], |mode| &mode.staying)
 }
 
 /// One indented line per VM, each preceded by a line break.
-pub(crate) fn reasons(vms: &[StayingVm]) -> String {
+fn reasons(vms: &[StayingVm]) -> String {
     vms.iter()
         .map(|vm| {
             format!(

@@ -24,7 +24,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::config::Profile;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, note, time};
 use crate::terminal::confirm_on_terminal;
 use crate::waiting::bytes_bar;
@@ -238,14 +238,11 @@ async fn delete(
 ) -> Result<(), Failure> {
     // This is why a removal without force would be refused. A host that waits to join has no actions.
     let mut actions = Vec::new();
-    if dry_run {
-        actions = client.host_actions(host).await?.items;
-    } else if force {
-        actions.extend(
-            if_supported(client.host_actions(host).await)?
-                .into_iter()
-                .flat_map(|it| it.items),
-        );
+    if dry_run || force {
+        match client.host_actions(host).await {
+            Err(error) if !dry_run && error.code() == Some(api::ErrorCode::NotFound) => {}
+            list => actions = list?.items,
+        }
     }
     let removal = actions.into_iter().find(|it| it.action == "host_remove");
     let why_not = removal.as_ref().and_then(|it| it.why_not.clone());
@@ -273,11 +270,7 @@ pub(super) fn with_losses(text: String, lost: &[String]) -> String {
 }
 
 /// Uploads a system image to the host's inactive boot slot.
-pub(super) async fn install_update(
-    client: &Client,
-    host: &Ref,
-    file: &Path,
-) -> Result<HostUpdate, Failure> {
+async fn install_update(client: &Client, host: &Ref, file: &Path) -> Result<HostUpdate, Failure> {
     let source = tokio::fs::File::open(file)
         .await
         .map_err(Failure::reading(file))?;

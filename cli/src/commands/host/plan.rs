@@ -6,40 +6,27 @@ use api::migration::{EvacuatedVm, EvacuationMethod};
 use api::names::Name;
 use serde::Serialize;
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{table, word};
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Plan {
     host: Name,
-    /// `None` if the connected host's version cannot compute plans.
-    vms: Option<Vec<EvacuatedVm>>,
+    vms: Vec<EvacuatedVm>,
 }
 
 impl Plan {
     pub(crate) fn new(host: Name, vms: Vec<EvacuatedVm>) -> Self {
-        Self {
-            host,
-            vms: Some(vms),
-        }
+        Self { host, vms }
     }
 
     pub(crate) async fn of(client: &Client, host: &Host) -> Result<Self, Failure> {
-        let plan = if_supported(client.host_evacuation_plan(host.id).await)?;
-        Ok(Self {
-            host: host.name.clone(),
-            vms: plan.map(|plan| plan.vms),
-        })
+        let plan = client.host_evacuation_plan(host.id).await?;
+        Ok(Self::new(host.name.clone(), plan.vms))
     }
 
     pub(crate) fn text(&self) -> String {
-        let host = &self.host;
-        let Some(vms) = &self.vms else {
-            return format!(
-                "{host}: no evacuation plan, because the server's version predates live migration; \
-                 VMs on shared pools are suspended and resumed elsewhere"
-            );
-        };
+        let Self { host, vms } = self;
         if vms.is_empty() {
             return format!("{host}: no running VMs to evacuate");
         }
@@ -63,24 +50,9 @@ impl Plan {
         )
     }
 
-    /// One indented line per VM that cannot be moved, each preceded by a line break.
-    pub(crate) fn blockers(&self) -> String {
-        let blocked = self
-            .vms
-            .iter()
-            .flatten()
-            .filter(|vm| vm.method == EvacuationMethod::Blocked);
-        blocked
-            .map(|vm| format!("\n  {}: {}", vm.name, reason(vm)))
-            .collect()
-    }
-
     /// The exit status of a dry run.
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        if self.vms.is_none() {
-            return Err(Failure::unsupported("evacuation plans"));
-        }
-        match self.blockers().is_empty() {
+        match (self.vms.iter()).all(|vm| vm.method != EvacuationMethod::Blocked) {
             true => Ok(()),
             false => Err(Failure::Ended(format!(
                 "host {} has VMs that cannot be moved",

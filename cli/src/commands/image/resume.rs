@@ -9,7 +9,7 @@ use api::names::Ref;
 use indicatif::ProgressBar;
 
 use super::source::Source;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::note;
 use crate::size;
 use crate::waiting::bytes_bar;
@@ -114,8 +114,7 @@ impl Transfer<'_> {
                 return Ok(image);
             }
         }
-        let status = if_supported(client.image_upload_get(id).await)?;
-        let offset = status.map_or(0, |status| status.received_bytes);
+        let offset = client.image_upload_get(id).await?.received_bytes;
         if offset > self.offset {
             self.note(&format!("resuming the upload at {}", size::bytes(offset)));
         }

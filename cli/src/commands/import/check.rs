@@ -14,7 +14,7 @@ use api::names::Ref;
 use api::units::Millis;
 use clap::Args;
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Details, Output, joined, note, table, time, word};
 use crate::{download, progress, size};
 
@@ -58,8 +58,7 @@ pub(super) async fn run(client: &Client, options: Check, output: Output) -> Resu
     note(&format!("checking {name} for up to {seconds} s"));
     let limit = Duration::from_secs(seconds.into()) + REPLY_MARGIN;
     let client = client.clone().with_reply_within(limit);
-    let report = if_supported(client.import_source_check(source.id, &request).await)?;
-    let report = report.ok_or_else(|| Failure::unsupported("checks of import sources"))?;
+    let report = client.import_source_check(source.id, &request).await?;
 
     // A closed pipe must not lose the file, nor a full disk the printed result.
     let saved = save(&report, &file);

@@ -3,8 +3,8 @@
 use api::appliances::PortGroupPolicy;
 use api::client::Client;
 use api::import_plans::{
-    ImportMappings, ImportMode, ImportPlanCreate, ImportPlanPreview, ImportPlanRequest,
-    ImportSelection, ImportVmPreview,
+    ImportMappings, ImportMode, ImportPlanCreate, ImportPlanPreview, ImportSelection,
+    ImportVmPreview,
 };
 use api::names::{Name, Ref};
 use clap::builder::BoolishValueParser;
@@ -114,7 +114,7 @@ pub(super) async fn run(
     options: Create,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut request = ImportPlanRequest::from(ImportPlanCreate {
+    let request = ImportPlanCreate {
         name: options.name,
         source: options.source,
         selection: ImportSelection {
@@ -137,16 +137,16 @@ pub(super) async fn run(
         skip_blocked: options.skip_blocked,
         sync_interval_seconds: options.sync_interval,
         require_snapshot: options.require_snapshot,
-    });
-    request.anti_spoofing = options.anti_spoofing;
-    request.no_vmware_tools = options.no_vmware_tools;
-    request.new_identity = options.new_identity;
+        anti_spoofing: options.anti_spoofing,
+        no_vmware_tools: options.no_vmware_tools,
+        new_identity: options.new_identity,
+    };
     if options.dry_run {
         return dry_run(client, &request, output).await;
     }
     // A plan does not record the VMs that it leaves out.
     if request.skip_blocked {
-        for vm in client.import_plan_preview_with(&request).await?.vms {
+        for vm in client.import_plan_preview(&request).await?.vms {
             if let Some(reason) = vm.blocking.first() {
                 let verb = if is_kept(&vm) {
                     "keeping"
@@ -158,7 +158,7 @@ pub(super) async fn run(
             }
         }
     }
-    let plan = client.import_plan_create_with(&request).await?;
+    let plan = client.import_plan_create(&request).await?;
     let (name, count) = (&plan.name, plan.vms.len());
     let text =
         format!("import plan {name} created; VMs: {count}; begin with `lqx import plan start`");
@@ -168,10 +168,10 @@ pub(super) async fn run(
 /// Fails after the report if a VM is blocked or, with `skip_blocked`, if none would be kept.
 async fn dry_run(
     client: &Client,
-    request: &ImportPlanRequest,
+    request: &ImportPlanCreate,
     output: Output,
 ) -> Result<(), Failure> {
-    let preview = client.import_plan_preview_with(request).await?;
+    let preview = client.import_plan_preview(request).await?;
     let names = Names::load(client, output, &[Kind::Host, Kind::Project]).await?;
     output.object(&preview, report(&preview, &names))?;
     let (blocked, all) = (blocked(&preview), preview.vms.len());

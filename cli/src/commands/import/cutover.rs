@@ -48,7 +48,7 @@ pub(super) async fn run(client: &Client, options: Cutover, output: Output) -> Re
                 "--at, --window and --cancel require a plan with --mode warm".to_owned(),
             ));
         }
-        // In release 0.3.0, `cutover` is an alias of `start`.
+        // Without a warm copy, starting a VM's import is its cutover.
         return start(client, &plan, vms, &follow, output).await;
     }
     if options.cancel {

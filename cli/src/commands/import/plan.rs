@@ -292,7 +292,7 @@ fn confirm_discard(vms: &[&ImportPlanVm], yes: bool) -> Result<(), Failure> {
     note(&format!(
         "These VMs will be deleted, with all that their guests wrote: {names}"
     ));
-    // Scripts for release 0.3.0 give their consent with --discard-changes alone.
+    // Scripts give their consent with --discard-changes alone.
     confirm(yes || !std::io::stdin().is_terminal(), "Delete them?")
 }
 

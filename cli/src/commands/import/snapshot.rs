@@ -4,7 +4,7 @@ use api::client::Client;
 use api::import_sources::ImportSnapshotAbandon;
 use clap::Subcommand;
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Output, cause, joined, note, time};
 
@@ -37,8 +37,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 }
 
 async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let list = if_supported(client.import_snapshot_list().await)?;
-    let list = list.ok_or_else(|| Failure::unsupported("snapshots on import sources"))?;
+    let list = client.import_snapshot_list().await?;
     let names = Names::load(client, output, &[Kind::ImportSource]).await?;
     let headers = ["name", "source", "source vm", "state", "created", "message"];
     output.list(&list.items, &headers, |snapshot| {

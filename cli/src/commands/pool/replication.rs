@@ -126,7 +126,7 @@ pub(super) fn show(pool: &Pool, mut details: Details) -> String {
 
 /// Reports changes of a pool while a command waits, without repeating itself.
 #[derive(Debug, Default)]
-pub(crate) struct Reporter {
+pub(super) struct Reporter {
     shown: Option<(ReplicationHealth, Option<u8>)>,
     problems: BTreeSet<String>,
 }

@@ -9,7 +9,7 @@ use api::survey::{FindingKind, FindingSelect, StorageSurvey, SurveyStart};
 use clap::Subcommand;
 
 use crate::args::Wait;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, joined, note, word};
 use crate::{size, terminal};
 
@@ -105,8 +105,8 @@ async fn settled(
 
 /// Names the unknown volumes that a pool's deletion leaves behind, and asks on a terminal.
 pub(super) async fn confirm_abandoning(client: &Client, pool: &Pool) -> Result<(), Failure> {
-    let findings = if_supported(client.survey_get().await)?.map(|it| it.findings);
-    let left = findings.iter().flatten().filter(|it| {
+    let findings = client.survey_get().await?.findings;
+    let left = findings.iter().filter(|it| {
         let is_volume = matches!(it.kind, FindingKind::UnknownVolume | FindingKind::OtherCopy);
         is_volume && it.pool == Some(pool.id) && !it.deleting
     });

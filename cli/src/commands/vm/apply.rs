@@ -42,7 +42,7 @@ pub(super) async fn run(client: &Client, options: Apply, output: Output) -> Resu
     let mut request = file.request().map_err(unusable)?;
     request.dry_run |= options.dry_run;
     request.allow_restart |= options.allow_restart;
-    let applied = client.vm_apply_with(vm, &request).await?;
+    let applied = client.vm_apply(vm, &request).await?;
     let name = &applied.vm.name;
     let mut lines = vec![match applied.task {
         Some(task) => {

@@ -1,6 +1,6 @@
 //! The file of `lqx vm apply`: a request, or the edited output of `lqx vm show -o json`.
 
-use api::vms::{Vm, VmApplyRequest, VmPatch};
+use api::vms::{Vm, VmApply, VmUpdate};
 use serde_json::{Map, Value, json};
 
 use crate::size;
@@ -47,7 +47,7 @@ impl ApplyFile {
             return Err(FileError::NotAnObject);
         };
         // A `Value` keeps only the last of two equal keys.
-        match serde_json::from_str::<VmApplyRequest>(text) {
+        match serde_json::from_str::<VmApply>(text) {
             Err(error) if error.to_string().starts_with("duplicate field") => Err(error.into()),
             _ => Ok(Self(fields)),
         }
@@ -87,7 +87,7 @@ impl ApplyFile {
         Ok(ignored)
     }
 
-    pub(super) fn request(self) -> Result<VmApplyRequest, FileError> {
+    pub(super) fn request(self) -> Result<VmApply, FileError> {
         let mut request = Value::Object(self.0);
         for field in ["memory", "memory_max"] {
             if let Some(value) = request.pointer_mut(&format!("/settings/{field}"))
@@ -113,7 +113,7 @@ impl ApplyFile {
 }
 
 fn is_setting(field: &str) -> bool {
-    let error = serde_json::from_str::<VmPatch>(&json!({field: null}).to_string()).err();
+    let error = serde_json::from_str::<VmUpdate>(&json!({field: null}).to_string()).err();
     error.is_none_or(|error| !error.to_string().starts_with("unknown field"))
 }
 

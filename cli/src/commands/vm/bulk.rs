@@ -145,10 +145,8 @@ async fn apply(
         }
         Command::Snapshot { name, memory, .. } => {
             let request = SnapshotCreate {
-                name: name.clone(),
-                description: String::new(),
                 memory: *memory && vm.phase == VmPhase::Running,
-                quiesce: None,
+                ..SnapshotCreate::new(name.clone())
             };
             Some(client.vm_snapshot_take(vm.id, &request).await?.task)
         }

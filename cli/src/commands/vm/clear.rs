@@ -1,6 +1,6 @@
 //! The settings that `lqx vm set --clear` resets.
 
-use api::vms::{Vm, VmPatch, VmSetting, Watchdog};
+use api::vms::{Vm, VmSetting, VmUpdate, Watchdog};
 
 /// Each has the name of the flag that sets it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -36,7 +36,7 @@ pub(super) enum Optional {
 
 impl Optional {
     /// Adds the reset to `update`. `vm` has the other parts of a setting that is replaced whole.
-    pub(super) fn clear(self, update: &mut VmPatch, vm: &Vm) {
+    pub(super) fn clear(self, update: &mut VmUpdate, vm: &Vm) {
         let (backing, affinity) = (vm.backing.clone(), vm.affinity.clone());
         match self {
             Self::MemoryMax => update.clear.push(VmSetting::MemoryMax),

@@ -4,7 +4,7 @@ use api::client::Client;
 use api::endpoints::LIMIT_MAX;
 use api::names::{Name, Ref};
 use api::tasks::{TaskKind, TaskPhase};
-use api::vms::{VmClone, VmCloneRequest, VmMade};
+use api::vms::{VmClone, VmMade};
 use clap::Args;
 
 use crate::args::Wait;
@@ -38,15 +38,15 @@ pub(crate) struct CloneVm {
 }
 
 pub(super) async fn clone(client: &Client, clone: CloneVm, output: Output) -> Result<(), Failure> {
-    let mut request = VmCloneRequest::from(VmClone {
+    let request = VmClone {
         name: clone.name,
         snapshot: clone.snapshot,
         host: clone.host,
         pool: clone.pool,
         local: clone.local,
-    });
-    request.new_disk_identities = clone.new_disk_identities;
-    let cloned = client.vm_clone_with(&clone.vm, &request).await?;
+        new_disk_identities: clone.new_disk_identities,
+    };
+    let cloned = client.vm_clone(&clone.vm, &request).await?;
     wait_for_disks(client, &cloned, &clone.wait, output).await?;
     if clone.wait.no_wait {
         let job = (TaskKind::VmClone, cloned.vm.id.0);

@@ -5,11 +5,9 @@ use std::time::Duration;
 use api::ErrorCode;
 use api::client::Client;
 use api::names::{NAME_LEN_MAX, Name, Ref};
-use api::templates::{TemplateDeploy, TemplateDeployRequest};
+use api::templates::TemplateDeploy;
 use api::units::Mib;
-use api::vms::{
-    BootDevice, BootSpec, CdromSpec, MachineType, Vm, VmCreate, VmDefinition, VmMove, VmPatch,
-};
+use api::vms::{BootDevice, BootSpec, CdromSpec, MachineType, Vm, VmCreate, VmMove, VmUpdate};
 use api::volumes::{Cloning, VolumeCreate};
 use clap::builder::ArgPredicate;
 use clap::{Arg, ArgGroup, Args};
@@ -107,7 +105,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no, help_heading = DEVICES)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "yes")]
     tpm: Option<bool>,
-    /// Machine type: q35-lqx-1 to q35-lqx-4 [default: the latest that all hosts support]
+    /// Machine type: q35-lqx-1 to q35-lqx-5 [default: the latest that all hosts support]
     #[arg(long, value_name = "TYPE", help_heading = DEVICES)]
     machine: Option<MachineType>,
     /// SMBIOS UUID; set it to preserve an imported VM's identity
@@ -216,7 +214,7 @@ pub(super) async fn run(client: &Client, options: Create, output: Output) -> Res
     }
     let vm = match options.boot_disk(client).await? {
         Some(disk) => create_with_disk(client, request, disk).await?,
-        None => client.vm_create_with(&request).await?,
+        None => client.vm_create(&request).await?,
     };
     super::hardware::warn(&vm);
     super::hardware::warn_of_policies(&vm, !vm.restart_priority.is_normal());
@@ -242,7 +240,7 @@ pub(super) async fn run(client: &Client, options: Create, output: Output) -> Res
 
 impl Create {
     /// The request without the CD-ROM drives and the new boot disk.
-    fn request(&self) -> Result<VmDefinition, Failure> {
+    fn request(&self) -> Result<VmCreate, Failure> {
         let boot = match self.kernel.clone() {
             Some(kernel) => BootSpec::Kernel {
                 kernel,
@@ -262,7 +260,7 @@ impl Create {
         };
         let given = self.settings.over(current)?;
         let memory = given.memory.expect("--memory has a default");
-        let released = VmCreate {
+        let base = VmCreate {
             tpm: self.tpm,
             uuid: self.uuid,
             cloud_init: self.seed.for_new_vm(self.cloud_init, false)?.map(Box::new),
@@ -271,7 +269,7 @@ impl Create {
             machine: self.machine,
             ..VmCreate::new(self.name.clone(), memory, boot)
         };
-        let request = VmDefinition::from(released).patched(&given);
+        let request = base.patched(&given);
         let mut request = request.map_err(|error| Failure::Usage(error.to_string()))?;
         request.disks = disks.collect::<Result<_, _>>()?;
         request.nics = nics.collect::<Result<_, _>>()?;
@@ -279,9 +277,9 @@ impl Create {
     }
 
     /// The request for `--template`.
-    fn deployment(&self) -> Result<TemplateDeployRequest, Failure> {
+    fn deployment(&self) -> Result<TemplateDeploy, Failure> {
         let windows = self.windows.request(&self.seed)?;
-        let mut request = TemplateDeployRequest::from(TemplateDeploy {
+        let mut request = TemplateDeploy {
             name: self.name.clone(),
             count: self.count,
             first_number: self.first_number,
@@ -295,7 +293,7 @@ impl Create {
             },
             windows: windows.map(Box::new),
             settings: Default::default(),
-        });
+        };
         let mut settings = self.settings.over(Current::default())?;
         (settings.nics, settings.tpm) = (template::nics(&self.networks)?, self.tpm);
         (settings.machine, settings.autostart) = (self.machine, self.autostart.then_some(true));
@@ -348,7 +346,7 @@ fn disk_name(vm: &Name, taken: &[Name]) -> Result<Name, Failure> {
 /// again and the command can be repeated.
 async fn create_with_disk(
     client: &Client,
-    mut request: VmDefinition,
+    mut request: VmCreate,
     mut disk: VolumeCreate,
 ) -> Result<Vm, Failure> {
     let boot = request.boot.clone();
@@ -358,17 +356,12 @@ async fn create_with_disk(
     }
     // The protection comes last, so that an incomplete VM can be removed.
     let is_protected = std::mem::take(&mut request.deletion_protection);
-    let vm = client.vm_create_with(&request).await?;
+    let vm = client.vm_create(&request).await?;
     disk.host = Some(Ref::Id(vm.host.0));
     disk.for_vm = Some(Ref::Id(vm.id.0));
     let mut volume = None;
     let attach = async {
         let mut accepted = client.volume_create(&disk).await;
-        if matches!(&accepted, Err(error) if error.code() == Some(ErrorCode::BadRequest)) {
-            // Hosts before 0.4.0 do not know the field.
-            disk.for_vm = None;
-            accepted = client.volume_create(&disk).await;
-        }
         let is_full = matches!(&accepted, Err(error) if error.code() == Some(ErrorCode::Exhausted));
         let follows_disk = is_full && request.host.is_none() && disk.pool.is_none();
         if follows_disk {
@@ -397,10 +390,10 @@ async fn create_with_disk(
         waiting::task(client, accepted.task, COPY_WITHIN, &doing).await?;
         let mut disks = request.disks;
         disks.insert(0, device_syntax::disk(&accepted.object.id.to_string())?);
-        let mut update = VmPatch::default();
+        let mut update = VmUpdate::default();
         (update.boot, update.disks) = (Some(boot), Some(disks));
         update.deletion_protection = is_protected.then_some(true);
-        Ok::<_, Failure>(client.vm_update_with(vm.id, &update).await?)
+        Ok::<_, Failure>(client.vm_update(vm.id, &update).await?)
     };
     let attached = attach.await;
     if attached.is_err() {

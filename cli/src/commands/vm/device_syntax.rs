@@ -1,7 +1,7 @@
 //! The syntax of `--disk` and `--network`, and the options that `lqx vm show` prints for them.
 
 use api::security_groups::NicSecuritySpec;
-use api::vms::{Disk, DiskDefinition, DiskSpec, Nic, NicDefinition, NicSpec, ScsiAddress};
+use api::vms::{Disk, DiskSpec, Nic, NicSpec, ScsiAddress};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ pub(super) const LIMIT_HELP: &str = "Limits (with values such as 500 or 50M):
   bytes_per_second, bytes_burst, operations_per_second, operations_burst";
 
 /// `data` or `data:ro`, `bus=nvme`, `queues=4`, `on_error=pause`, and limits.
-pub(super) fn disk(text: &str) -> Result<DiskDefinition, Failure> {
+pub(super) fn disk(text: &str) -> Result<DiskSpec, Failure> {
     let mut words = text.split(',').map(str::trim).collect();
     let bus = take(&mut words, "bus=")?;
     let scsi_address = take::<String>(&mut words, "scsi=")?.map(|text| {
@@ -47,8 +47,7 @@ pub(super) fn disk(text: &str) -> Result<DiskDefinition, Failure> {
         Some(volume) => (volume, true),
         None => (*text, false),
     };
-    let mut disk = DiskDefinition::from(DiskSpec {
-        volume: reference(volume)?,
+    let disk = DiskSpec {
         read_only,
         limits,
         bus,
@@ -56,13 +55,17 @@ pub(super) fn disk(text: &str) -> Result<DiskDefinition, Failure> {
         queues,
         on_error,
         physical_sector_size,
-    });
-    (disk.vendor, disk.product, disk.serial, disk.wwn) = (vendor, product, serial, wwn);
+        vendor,
+        product,
+        serial,
+        wwn,
+        ..DiskSpec::new(reference(volume)?)
+    };
     Ok(disk)
 }
 
 /// `lab` or `lab,02:00:00:00:00:01`, `model=e1000e`, `queues=4`, and limits.
-pub(super) fn nic(text: &str) -> Result<NicDefinition, Failure> {
+pub(super) fn nic(text: &str) -> Result<NicSpec, Failure> {
     let mut words = text.split(',').map(str::trim).collect();
     let model = take(&mut words, "model=")?;
     let queues = take(&mut words, "queues=")?;
@@ -82,16 +85,17 @@ pub(super) fn nic(text: &str) -> Result<NicDefinition, Failure> {
             )));
         }
     };
-    let mut nic = NicDefinition::from(NicSpec {
-        network: reference(network)?,
+    let nic = NicSpec {
         mac,
         limits,
         model,
         queues,
         security,
-    });
-    nic.disconnected = disconnected;
-    (nic.acpi_index, nic.acpi_label) = (acpi_index, acpi_label);
+        disconnected,
+        acpi_index,
+        acpi_label,
+        ..NicSpec::new(reference(network)?)
+    };
     Ok(nic)
 }
 

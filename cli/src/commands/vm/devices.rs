@@ -3,7 +3,7 @@
 use api::client::Client;
 use api::names::Ref;
 use api::pci::{PciAddress, PciSpec};
-use api::vms::{CdromSpec, DiskUpdate, NicChange, NicUpdate};
+use api::vms::{CdromSpec, DiskUpdate, NicUpdate};
 use clap::{Args, Subcommand};
 
 use super::device_syntax::{self, DISK_HELP, LIMIT_HELP, NIC_HELP, disk_options, nic_options};
@@ -126,7 +126,7 @@ pub(crate) struct Link {
 
 impl Link {
     async fn set(self, client: &Client, disconnected: bool, output: Output) -> Result<(), Failure> {
-        let (vm, mut change) = (&self.target.vm, NicChange::default());
+        let (vm, mut change) = (&self.target.vm, NicUpdate::default());
         let mac = match self.mac {
             Some(mac) => mac,
             None => match &client.vm_get(vm).await?.nics[..] {
@@ -141,7 +141,7 @@ impl Link {
             },
         };
         change.disconnected = Some(disconnected);
-        let accepted = client.vm_nic_update_with(vm, &mac, &change).await?;
+        let accepted = client.vm_nic_update(vm, &mac, &change).await?;
         let words = match disconnected {
             true => ["disconnecting NIC", "NIC disconnected"],
             false => ["connecting NIC", "NIC connected"],
@@ -210,7 +210,7 @@ pub(super) async fn disk(client: &Client, command: Disk, output: Output) -> Resu
         Disk::SetIdentity(options) => return identity::set_identity(client, options, output).await,
         Disk::Add { target, disk } => {
             let accepted = client
-                .vm_disk_add_with(&target.vm, &device_syntax::disk(&disk)?)
+                .vm_disk_add(&target.vm, &device_syntax::disk(&disk)?)
                 .await?;
             (accepted, target, ["attaching disk", "disk attached"])
         }
@@ -261,7 +261,7 @@ pub(super) async fn nic(client: &Client, command: Nic, output: Output) -> Result
         Nic::SetName(options) => return identity::set_name(client, options, output).await,
         Nic::Add { target, nic } => {
             let accepted = client
-                .vm_nic_add_with(&target.vm, &device_syntax::nic(&nic)?)
+                .vm_nic_add(&target.vm, &device_syntax::nic(&nic)?)
                 .await?;
             (accepted, target, ["attaching NIC", "NIC attached"])
         }
@@ -283,7 +283,14 @@ pub(super) async fn nic(client: &Client, command: Nic, output: Output) -> Result
         } => {
             let limits = limits::only(limits::of_nic(limits::words(&limits))?)?;
             let accepted = client
-                .vm_nic_update(&target.vm, &mac, &NicUpdate { limits })
+                .vm_nic_update(
+                    &target.vm,
+                    &mac,
+                    &NicUpdate {
+                        limits: Some(limits),
+                        ..NicUpdate::default()
+                    },
+                )
                 .await?;
             (accepted, target, LIMITING)
         }

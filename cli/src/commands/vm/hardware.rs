@@ -19,7 +19,7 @@ choices!(Model => NicModel { Virtio, E1000e, Vmxnet3, E1000, });
 pub(crate) struct UpgradeMachine {
     /// VM name or ID
     vm: Ref,
-    /// Machine type: q35-lqx-1 to q35-lqx-4; an older type undoes an upgrade
+    /// Machine type: q35-lqx-1 to q35-lqx-5; an older type undoes an upgrade
     #[arg(long, value_name = "TYPE", default_value = MachineType::LATEST.as_str())]
     to: MachineType,
 }

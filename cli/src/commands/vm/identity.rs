@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::client::Client;
 use api::names::Ref;
-use api::vms::{DiskDefinition, NicChange, SMBIOS_KEYS, VmPatch};
+use api::vms::{DiskSpec, NicUpdate, SMBIOS_KEYS, VmUpdate};
 use clap::Args;
 
 use super::settings::COMPUTE;
@@ -50,7 +50,7 @@ impl Identity {
     /// Adds the flags to `patch`, for a VM that has these vCPUs and SMBIOS strings so far.
     pub(super) fn apply(
         &self,
-        patch: &mut VmPatch,
+        patch: &mut VmUpdate,
         vcpus: Option<u8>,
         mut smbios: BTreeMap<String, String>,
     ) -> Result<(), Failure> {
@@ -134,14 +134,14 @@ pub(super) async fn set_identity(
         let message = format!("volume {} is not attached to VM {}", volume.name, vm.name);
         return Err(Failure::Ended(message));
     };
-    let mut disks = Vec::from_iter(vm.disks.iter().map(DiskDefinition::from));
+    let mut disks = Vec::from_iter(vm.disks.iter().map(DiskSpec::from));
     // The VM keeps the values that a definition omits.
     let disk = &mut disks[index];
     (disk.vendor, disk.product) = (options.vendor, options.product);
     (disk.serial, disk.wwn) = (options.serial, options.wwn.as_deref().map(wwn));
-    let mut update = VmPatch::default();
+    let mut update = VmUpdate::default();
     (update.disks, update.revision) = (Some(disks), Some(vm.revision));
-    let vm = client.vm_update_with(vm.id, &update).await?;
+    let vm = client.vm_update(vm.id, &update).await?;
     super::hardware::warn(&vm);
     output.object(&vm, format!("VM {}: disk {} updated", vm.name, volume.name))
 }
@@ -151,10 +151,10 @@ pub(super) async fn set_name(
     options: SetName,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut change = NicChange::default();
+    let mut change = NicUpdate::default();
     let removed = (options.acpi_index == Some(0)).then(String::new);
     (change.acpi_index, change.acpi_label) = (options.acpi_index, options.acpi_label.or(removed));
-    let accepted = client.vm_nic_update_with(&options.vm, &options.mac, &change);
+    let accepted = client.vm_nic_update(&options.vm, &options.mac, &change);
     let vm = accepted.await?.object;
     output.object(&vm, format!("VM {}: NIC {} updated", vm.name, options.mac))
 }

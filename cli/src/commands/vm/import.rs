@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use api::appliances::{ApplianceFirmware, VmImport, VmImportPreview, VmImportRequest};
+use api::appliances::{ApplianceFirmware, VmImport, VmImportPreview};
 use api::client::Client;
 use api::names::{Name, Ref};
 use api::units::Mib;
@@ -108,18 +108,16 @@ enum SourceFirmware {
 }
 
 pub(super) async fn run(client: &Client, import: Import, output: Output) -> Result<(), Failure> {
-    let mut request = VmImportRequest::from(import.request()?);
-    request.anti_spoofing = import.anti_spoofing;
-    request.no_vmware_tools = import.no_vmware_tools;
+    let request = import.request()?;
     let host = import.host.as_ref();
     let image = image::find_or_upload(client, &import.image, Kind::Ova, host).await?;
     if import.dry_run {
-        let preview = client.vm_import_preview_with(&image.name, &request).await?;
+        let preview = client.vm_import_preview(&image.name, &request).await?;
         let kinds = [names::Kind::Host, names::Kind::Network];
         let names = Names::load(client, output, &kinds).await?;
         return output.object(&preview, details(&preview, &names));
     }
-    let imported = client.vm_import_with(&image.name, &request).await?;
+    let imported = client.vm_import(&image.name, &request).await?;
     wait_for_disks(client, &imported, &import.wait, output).await
 }
 
@@ -173,6 +171,8 @@ impl Import {
             usb_tablet: self.usb_tablet,
             time_zone: self.time_zone.clone(),
             rtc_offset_seconds: None,
+            anti_spoofing: self.anti_spoofing,
+            no_vmware_tools: self.no_vmware_tools,
         })
     }
 }

@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use api::ErrorCode;
-use api::client::{Client, ClientError};
+use api::client::Client;
 use api::ids::VmId;
 use api::sites::{Replica, ReplicaRole};
 use api::units::Millis;
@@ -86,7 +85,7 @@ impl View {
             },
             replicas: match output.is_json() {
                 true => Vec::new(),
-                false => if_supported(client.replica_list().await.map(|it| it.items))?,
+                false => client.replica_list().await?.items,
             },
             now: Millis::now(),
         };
@@ -128,24 +127,8 @@ pub(super) fn state(vm: &Vm) -> String {
 }
 
 async fn usage(client: &Client) -> Result<BTreeMap<VmId, VmUsage>, Failure> {
-    let all = if_supported(client.vm_usage_list().await.map(|it| it.items))?;
+    let all = client.vm_usage_list().await?.items;
     Ok(all.into_iter().map(|it| (it.vm, it)).collect())
-}
-
-/// An empty list for a request that an older host does not know.
-fn if_supported<T>(list: Result<Vec<T>, ClientError>) -> Result<Vec<T>, Failure> {
-    match list {
-        Ok(items) => Ok(items),
-        Err(error)
-            if matches!(
-                error.code(),
-                Some(ErrorCode::NotFound | ErrorCode::NotImplemented)
-            ) =>
-        {
-            Ok(Vec::new())
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 impl Cells {

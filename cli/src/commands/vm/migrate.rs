@@ -12,7 +12,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 
 use crate::args::seconds;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, duration, note};
 use crate::size;
@@ -111,15 +111,11 @@ fn bandwidth(text: &str) -> Result<u64, String> {
     }
 }
 
-fn supported<T>(result: Result<T, ClientError>) -> Result<T, Failure> {
-    if_supported(result)?.ok_or_else(|| Failure::unsupported("live migration"))
-}
-
 pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Result<(), Failure> {
     let vm = client.vm_get(&options.vm).await?;
     let name = &vm.name;
     if options.cancel {
-        let accepted = supported(client.vm_migrate_cancel(&vm.name).await)?;
+        let accepted = client.vm_migrate_cancel(&vm.name).await?;
         let task = client.task_get(accepted.task, None).await?;
         return output.object(&task, format!("VM {name}: migration cancelled"));
     }
@@ -140,7 +136,7 @@ pub(super) async fn run(client: &Client, options: Migrate, output: Output) -> Re
         pool: options.pool,
         drop_snapshots: options.drop_snapshots,
     };
-    let id = supported(client.vm_migrate(&vm.name, &request).await)?.task;
+    let id = client.vm_migrate(&vm.name, &request).await?.task;
     if options.no_wait {
         let text = format!("VM {name}: migration started; see `lqx task show {id}`");
         return output.object(&client.task_get(id, None).await?, text);
@@ -181,7 +177,7 @@ async fn dry_run(
     drop_snapshots: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut plan = supported(client.vm_migration_plan(vm.id).await)?;
+    let mut plan = client.vm_migration_plan(vm.id).await?;
     if let Some(other) = plan.without_snapshots.clone().filter(|_| drop_snapshots) {
         (plan.to, plan.blocker, plan.hosts) = (other.to, other.blocker, other.hosts);
     }

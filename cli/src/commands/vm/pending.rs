@@ -24,10 +24,7 @@ pub(super) fn lines(vm: &Vm) -> Vec<String> {
             user.unwrap_or_default()
         )
     };
-    // Hosts before 0.6.0 report only the new values.
-    let raw = vm.pending.iter().filter(|_| vm.pending_changes.is_empty());
-    let raw = raw.map(|(name, value)| format!("{name}: {value}"));
-    let all = vm.pending_changes.iter().map(line).chain(raw);
+    let all = vm.pending_changes.iter().map(line);
     all.map(|line| escaped(&line, &[])).collect()
 }
 

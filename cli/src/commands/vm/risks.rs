@@ -15,7 +15,7 @@ use super::bulk::Selection;
 use super::selection::Results;
 use crate::args::choices;
 use crate::commands::backup::target_or_default;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::names::{self, Names, if_permitted};
 use crate::output::{Format, Output, joined, note, word};
 use crate::{size, terminal, waiting};
@@ -100,8 +100,7 @@ pub(crate) async fn run(client: &Client, options: Risks, output: Output) -> Resu
 }
 
 async fn find(client: &Client, kind: Option<Kind>, dismissed: bool) -> Result<Vec<Risk>, Failure> {
-    let all = if_supported(client.risk_list().await)?;
-    let mut all = all.ok_or_else(|| Failure::unsupported("risks"))?.items;
+    let mut all = client.risk_list().await?.items;
     all.retain(|it| it.dismissed == dismissed && kind.is_none_or(|kind| it.kind == kind.into()));
     Ok(all)
 }

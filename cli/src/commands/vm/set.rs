@@ -3,7 +3,7 @@
 use api::ErrorCode;
 use api::client::{Client, ClientError};
 use api::names::Name;
-use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmPatch, VmPhase};
+use api::vms::{Boot, BootDevice, BootSpec, MemorySet, VcpusSet, VmPhase, VmUpdate};
 use clap::Args;
 
 use super::clear::Optional;
@@ -152,12 +152,12 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
             numbers.extend(number.map(|number| (device, number)));
         }
     }
-    if update == VmPatch::default() {
+    if update == VmUpdate::default() {
         return Err(Failure::Usage(
             "no changes specified; see `lqx vm set --help`".to_owned(),
         ));
     }
-    let mut only_size = VmPatch::default();
+    let mut only_size = VmUpdate::default();
     (only_size.memory, only_size.vcpus) = (update.memory, update.vcpus);
     if update == only_size && !set.next_start {
         return resize(client, &set.target, &update, output).await;
@@ -167,12 +167,9 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
         update.tags.is_some() || update.slot_numbers.is_some() || update.smbios.is_some();
     update.revision = replaces.then_some(vm.revision);
     if set.next_start {
-        return pending::report(
-            &client.vm_pending_update_with(vm.id, &update).await?,
-            output,
-        );
+        return pending::report(&client.vm_pending_update(vm.id, &update).await?, output);
     }
-    let mut result = client.vm_update_with(vm.id, &update).await;
+    let mut result = client.vm_update(vm.id, &update).await;
     if let Err(ClientError::Refused { error, .. }) = &mut result
         && error.code == ErrorCode::WrongPhase
         && matches!(vm.phase, VmPhase::Running | VmPhase::Paused)
@@ -190,7 +187,7 @@ pub(super) async fn run(client: &Client, set: Set, output: Output) -> Result<(),
 async fn resize(
     client: &Client,
     Target { vm, wait }: &Target,
-    update: &VmPatch,
+    update: &VmUpdate,
     output: Output,
 ) -> Result<(), Failure> {
     let doing = format!("resizing VM {vm}");

@@ -3,14 +3,11 @@
 use api::client::Client;
 use api::vms::{SettingChange, SettingDescription};
 
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::Output;
 
 pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> {
-    let settings = if_supported(client.vm_setting_list().await)?;
-    let settings = settings
-        .ok_or_else(|| Failure::unsupported("the list of settings"))?
-        .items;
+    let settings = client.vm_setting_list().await?.items;
     output.list(&settings, &["name", "label", "limits", "changes"], |it| {
         let changes = match it.change {
             _ if !it.available => "once all hosts are updated",

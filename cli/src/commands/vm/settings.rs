@@ -11,7 +11,7 @@ use api::graphics::Graphics;
 use api::names::{Name, NameError, Ref};
 use api::pci::PciAddress;
 use api::units::Mib;
-use api::vms::{CpuModel, Firmware, OnCrash, OnPanic, Os, VmPatch, VmUpdate, Watchdog};
+use api::vms::{CpuModel, Firmware, OnCrash, OnPanic, Os, VmUpdate, Watchdog};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
@@ -221,7 +221,7 @@ pub(super) struct Current {
 
 impl Settings {
     /// The requested changes. A setting that was not given is `None`.
-    pub(super) fn over(&self, current: Current) -> Result<VmPatch, Failure> {
+    pub(super) fn over(&self, current: Current) -> Result<VmUpdate, Failure> {
         let mut tags = current.tags;
         for tag in &self.tags {
             if !tags.contains(tag) {
@@ -229,7 +229,7 @@ impl Settings {
             }
         }
         let folders = self.folders.clone().map(|list| list.0.into_iter());
-        let mut patch = VmPatch::from(VmUpdate {
+        let mut patch = VmUpdate {
             os: self.os,
             firmware: self.firmware.map(Into::into),
             enroll_2023_certificates: self.enroll_2023_certificates,
@@ -264,11 +264,11 @@ impl Settings {
             dump_on_crash: self.dump_on_crash,
             restart_priority: self.restart_priority.map(Into::into),
             start_after: self.start_after.clone().map(|list| list.0),
+            deletion_protection: self.protect_deletion,
+            ignore_unknown_msrs: self.ignore_unknown_msrs,
+            vmware_tools: self.vmware_tools,
             ..VmUpdate::default()
-        });
-        patch.deletion_protection = self.protect_deletion;
-        patch.ignore_unknown_msrs = self.ignore_unknown_msrs;
-        patch.vmware_tools = self.vmware_tools;
+        };
         (self.identity).apply(&mut patch, current.vcpus, current.smbios)?;
         Ok(patch)
     }
@@ -307,7 +307,7 @@ mod tests {
     use super::*;
     use crate::commands::{self, Command, vm};
 
-    fn set(arguments: &str, current: Current) -> Option<VmPatch> {
+    fn set(arguments: &str, current: Current) -> Option<VmUpdate> {
         let line = format!("lqx vm set {arguments}");
         match commands::parse(line.split(' ')).ok()?.command {
             Command::Vm(vm::Command::Set(set)) => set.settings.over(current).ok(),

@@ -2,9 +2,7 @@
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::snapshots::{
-    Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRequest, SnapshotRevert, SnapshotUpdate,
-};
+use api::snapshots::{Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRevert, SnapshotUpdate};
 use api::units::Millis;
 use clap::{Args, Subcommand};
 
@@ -126,14 +124,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             expire_after,
         } => {
             let done = format!("snapshot {name} created");
-            let mut request = SnapshotRequest::from(SnapshotCreate {
-                name,
+            let request = SnapshotCreate {
                 memory,
                 quiesce: no_quiesce.then_some(false),
                 description: description.unwrap_or_default(),
-            });
-            request.expire_seconds = expire_after.unwrap_or(0);
-            let accepted = client.vm_snapshot_take_with(&target.vm, &request).await?;
+                expire_seconds: expire_after.unwrap_or(0),
+                ..SnapshotCreate::new(name)
+            };
+            let accepted = client.vm_snapshot_take(&target.vm, &request).await?;
             target
                 .finish(client, accepted, ["creating snapshot", &done], output)
                 .await
@@ -166,9 +164,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         } => {
             let (vm, mut spec) = (&target.vm, SnapshotRevert::default());
             (spec.hardware, spec.security_groups) = (hardware, security_groups);
-            let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await;
+            let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await?;
             if dry_run {
-                let (preview, mut details) = (preview?, Details::default());
+                let mut details = Details::default();
                 details
                     .add("Snapshot", &name)
                     .each("Changes", &preview.changes)
@@ -176,8 +174,6 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                     .each("Warnings", &preview.warnings);
                 return output.object(&preview, details);
             }
-            // Older hosts have neither options nor a preview.
-            let preview = preview.unwrap_or_default();
             if !preview.warnings.is_empty() {
                 note(&format!("warning: {}", preview.warnings.join("; ")));
                 crate::terminal::confirm_on_terminal("Revert anyway?")?;

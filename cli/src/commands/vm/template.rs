@@ -2,11 +2,9 @@
 
 use api::client::Client;
 use api::names::{Name, Ref};
-use api::templates::{
-    Template, TemplateCreate, TemplateCreateRequest, TemplateDeployRequest, TemplateUpdate,
-};
+use api::templates::{Template, TemplateCreate, TemplateDeploy, TemplateUpdate};
 use api::units::Mib;
-use api::vms::{BootSpec, NicDefinition};
+use api::vms::{BootSpec, NicSpec};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::create::disk_size;
@@ -157,7 +155,7 @@ fn details(template: &Template, names: &Names) -> Details {
 }
 
 /// The NICs that replace those of the source, if any were given.
-pub(super) fn nics(texts: &[String]) -> Result<Option<Vec<NicDefinition>>, Failure> {
+pub(super) fn nics(texts: &[String]) -> Result<Option<Vec<NicSpec>>, Failure> {
     let nics = texts.iter().map(|text| device_syntax::nic(text));
     (!texts.is_empty()).then(|| nics.collect()).transpose()
 }
@@ -174,15 +172,14 @@ async fn create(client: &Client, options: CreateTemplate, output: Output) -> Res
         Some(text) => Some(image::find_or_upload(client, text, image::Kind::Disk, None).await?),
         None => None,
     };
-    let mut request = TemplateCreateRequest::from(TemplateCreate {
+    let request = TemplateCreate {
         name: options.name,
         vm: options.from_vm,
         image: image.map(|image| Ref::Id(image.id.0)),
         disk_size: options.disk_size,
-        settings: Default::default(),
-    });
-    request.settings = settings;
-    let accepted = client.template_create_with(&request).await?;
+        settings,
+    };
+    let accepted = client.template_create(&request).await?;
     let what = format!("template {}", request.name);
     let text = waiting::created(client, accepted.task, &options.wait, &what).await?;
     output.object(&client.template_get(accepted.object.id).await?, text)
@@ -192,12 +189,12 @@ async fn create(client: &Client, options: CreateTemplate, output: Output) -> Res
 pub(super) async fn deploy(
     client: &Client,
     template: &Ref,
-    request: &TemplateDeployRequest,
+    request: &TemplateDeploy,
     start: bool,
     wait: &Wait,
     output: Output,
 ) -> Result<(), Failure> {
-    let deployed = client.template_deploy_with(template, request).await?.vms;
+    let deployed = client.template_deploy(template, request).await?.vms;
     let what = match &deployed[..] {
         [first, .., last] => format!("VMs {} to {}", first.vm.name, last.vm.name),
         [only] => format!("VM {}", only.vm.name),

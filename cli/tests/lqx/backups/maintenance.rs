@@ -58,34 +58,21 @@ fn a_live_upgrade_waits_for_a_backup() {
 
 #[test]
 fn an_update_reboots_a_host_only_after_its_backups() {
-    update_during_a_backup(
-        "cluster update update.efi --reboot",
-        "not rebooted",
-        "s for task",
-    );
+    update_during_a_backup("cluster update update.efi --reboot", "not rebooted");
 }
 
 #[test]
 fn a_live_update_waits_for_backups() {
-    update_during_a_backup("cluster update update.efi", "not updated", "s for task");
+    update_during_a_backup("cluster update update.efi", "not updated");
 }
 
-#[test]
-fn a_client_driven_update_waits_for_backups() {
-    update_during_a_backup(
-        "cluster update update.efi --client-driven",
-        "not rebooted",
-        "s for backup web-",
-    );
-}
-
-fn update_during_a_backup(update: &str, refusal: &str, wait: &str) {
+fn update_during_a_backup(update: &str, refusal: &str) {
     let (lab, mut backup) = backing_up(1);
     fs::write(lab.file("update.efi"), "simulated version 9.0.0 live").unwrap();
     lab.wait_for_cluster_updates();
     lab.prints(4, &format!("{update} --backup-timeout 1"), refusal);
     // The reboot could break this client's connection. Its task continues without it.
     backup.child.kill().unwrap();
-    lab.prints(0, update, wait);
+    lab.prints(0, update, "s for task");
     assert!(has_phase(&lab, "ready"));
 }

@@ -10,6 +10,7 @@ import { menuColumn, nameColumn, phaseColumn, textColumn } from "~/components/co
 import { WarningList } from "~/components/notices";
 import { track } from "~/components/track";
 import { plural, sentence } from "~/format/text";
+import { variantName } from "~/format/variants";
 import { BackupTargetForm } from "~/forms/backup-target-edit";
 import type { Column } from "~/ui/Table";
 
@@ -65,6 +66,7 @@ function describeOptions(target: BackupTarget) {
 
 function address(location: BackupLocation) {
   if ("nfs" in location) return `${location.nfs.server}:${location.nfs.export}`;
+  if (!("s3" in location)) return variantName(location);
   const { endpoint, bucket, prefix } = location.s3;
   return [endpoint.replace(/\/+$/, ""), bucket, prefix].filter(Boolean).join("/");
 }

@@ -8,7 +8,7 @@ import { Card, Properties } from "~/ui/Card";
 import { Status } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
 import { Checkbox } from "~/ui/choice-fields";
-import { HostHealthCard, STATUS } from "./HostHealthCard";
+import { HostHealthCard, statusOf } from "./HostHealthCard";
 
 const BMC_STATES: Record<HostSensors["bmc"], string> = {
   pending: "The first reading is in progress",
@@ -22,7 +22,7 @@ const status: Column<Sensor | BmcEvent> = {
   header: "Status",
   width: 120,
   phoneWidth: 104,
-  cell: ({ status }) => <Status tone={STATUS[status][0]}>{STATUS[status][1]}</Status>,
+  cell: ({ status }) => <Status tone={statusOf(status)[0]}>{statusOf(status)[1]}</Status>,
 };
 
 const sensorColumns: Column<Sensor>[] = [

@@ -8,12 +8,16 @@ import { formatBytes } from "~/format/units";
 import { Card, Properties } from "~/ui/Card";
 import { Status, type Tone } from "~/ui/Status";
 
-export const STATUS: Record<DiskHealth["status"], [Tone, string]> = {
+const STATUS: Record<DiskHealth["status"], [Tone, string]> = {
   healthy: ["success", "Healthy"],
   warning: ["warning", "Warning"],
   failing: ["danger", "Failing"],
   unknown: ["neutral", "Unknown"],
 };
+
+/** A newer host can report a status that this version lacks. */
+export const statusOf = (status: DiskHealth["status"]) =>
+  STATUS[status in STATUS ? status : "unknown"];
 
 export function HostHealthCard({ host }: { host: Host }) {
   const health = useApi("host_health_get", { host: host.id }, POLLED);
@@ -48,7 +52,7 @@ const describeMessage = (line: KernelMessage | null | undefined) =>
   line ? `${formatDateTime(line.at)}: ${line.message}` : "None recorded";
 
 function Disk({ disk }: { disk: DiskHealth }) {
-  const [tone, label] = STATUS[disk.status];
+  const [tone, label] = statusOf(disk.status);
   const facts = [
     disk.model,
     disk.serial,

@@ -74,10 +74,8 @@ export function planRequest({ vms, vmware_tools, ...draft }: Draft): ImportPlanC
   return {
     ...draft,
     selection: { vms },
-    // Older hosts refuse these fields, so their defaults are omitted.
     anti_spoofing: draft.anti_spoofing ? undefined : false,
-    new_identity: draft.new_identity || undefined,
-    no_vmware_tools: !vmware_tools || undefined,
+    no_vmware_tools: !vmware_tools,
     start_after_copy: draft.mode === "copy" && draft.start_after_copy,
     sync_interval_seconds: draft.mode === "warm" ? draft.sync_interval_seconds : undefined,
     require_snapshot: (draft.mode === "instant" && draft.require_snapshot) || undefined,

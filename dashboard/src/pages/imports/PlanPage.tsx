@@ -68,7 +68,7 @@ function PlanDetails({ id, plan }: { id: string; plan: ImportPlan }) {
         <Properties
           values={{
             Source: <SourceLink id={plan.source} />,
-            Mode: MODE_LABELS[plan.warm ? "warm" : plan.mode],
+            Mode: MODE_LABELS[plan.mode],
             VMs: describePhases(plan),
             Copied: describeCopy(totalProgress(plan.vms)),
             Limits: `${plan.concurrency} at once${limit ? `, ${formatRate(limit * MIB)}` : ""}`,

@@ -39,7 +39,7 @@ export function SourceLink({ id }: { id: string }) {
 const columns: Column<ImportPlan>[] = [
   { ...linkColumn(paths.importPlan), phoneWidth: "auto" },
   { header: "Source", cell: ({ source }) => <SourceLink id={source} /> },
-  textColumn("Mode", ({ mode, warm }) => MODE_LABELS[warm ? "warm" : mode], 150),
+  textColumn("Mode", ({ mode }) => MODE_LABELS[mode], 150),
   { header: "VMs", kind: "wrap", cell: describePhases, phoneWidth: "auto" },
   {
     header: "Copied",

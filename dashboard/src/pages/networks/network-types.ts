@@ -1,4 +1,5 @@
 import type { Network } from "~/api/generated/schema";
+import { variantName } from "~/format/variants";
 
 export const NETWORK_TYPES = {
   bridged: { label: "Bridged", detail: "VMs join your physical LAN or one of its VLANs." },
@@ -22,6 +23,8 @@ export function networkSummary({ kind, options }: Network) {
           options?.vlan && `VLAN ${options.vlan}`,
           options?.trunk?.length && `trunk ${options.trunk.join(" ")}`,
         ]
-      : [kind.isolated.subnet, kind.isolated.dhcp && "DHCP"];
+      : "isolated" in kind
+        ? [kind.isolated.subnet, kind.isolated.dhcp && "DHCP"]
+        : [variantName(kind)];
   return [...parts, options?.mtu && `MTU ${options.mtu}`].filter(Boolean).join(", ");
 }

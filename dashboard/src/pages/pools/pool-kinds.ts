@@ -1,4 +1,5 @@
 import type { Pool, SharedLun } from "~/api/generated/schema";
+import { variantName } from "~/format/variants";
 
 export const POOL_TYPE_LABELS = {
   replicated: "Replicated",
@@ -39,5 +40,7 @@ export function describePool({ kind }: Pool) {
     };
   if ("shared_lun" in kind)
     return { type: POOL_TYPE_LABELS.shared_lun, source: describeTransport(kind.shared_lun) };
-  return { type: POOL_TYPE_LABELS.iscsi, source: `${kind.iscsi.target} at ${kind.iscsi.portal}` };
+  if ("iscsi" in kind)
+    return { type: POOL_TYPE_LABELS.iscsi, source: `${kind.iscsi.target} at ${kind.iscsi.portal}` };
+  return { type: variantName(kind), source: "" };
 }

@@ -7,6 +7,7 @@ import { ListCard } from "~/components/ListCard";
 import type { Action } from "~/components/actions";
 import { menuColumn, nameColumn, textColumn } from "~/components/columns";
 import { track } from "~/components/track";
+import { variantName } from "~/format/variants";
 import { IdentityProviderForm } from "~/forms/identity-provider-edit";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import type { Column } from "~/ui/Table";
@@ -14,7 +15,11 @@ import type { Column } from "~/ui/Table";
 const columns: Column<IdentityProvider>[] = [
   nameColumn,
   textColumn("Server", ({ settings }) =>
-    "oidc" in settings ? settings.oidc.issuer : settings.ldap.urls.join(", "),
+    "oidc" in settings
+      ? settings.oidc.issuer
+      : "ldap" in settings
+        ? settings.ldap.urls.join(", ")
+        : variantName(settings),
   ),
   textColumn("Status", ({ disabled }) => (disabled ? "Disabled" : "Enabled"), 100),
   textColumn("Users", ({ users }) => users, 80),

@@ -24,6 +24,9 @@ const POWER = {
   off: ["warning", "Switched off"],
 } as const satisfies Record<UpsPower, unknown>;
 
+/** A newer host can report a state that this version lacks. */
+const powerOf = (power: UpsPower) => POWER[power in POWER ? power : "unknown"];
+
 const columns: Column<Ups>[] = [
   nameColumn,
   textColumn("Address", ({ address }) => address),
@@ -32,11 +35,11 @@ const columns: Column<Ups>[] = [
     kind: "wrap",
     cell: ({ power, error }) => (
       <>
-        <Status tone={error ? "danger" : POWER[power][0]}>
-          {error ? "No contact" : POWER[power][1]}
+        <Status tone={error ? "danger" : powerOf(power)[0]}>
+          {error ? "No contact" : powerOf(power)[1]}
         </Status>
         {error && (
-          <small>{`${sentence(error)} Last state: ${POWER[power][1].toLowerCase()}.`}</small>
+          <small>{`${sentence(error)} Last state: ${powerOf(power)[1].toLowerCase()}.`}</small>
         )}
       </>
     ),

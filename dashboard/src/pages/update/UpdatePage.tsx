@@ -35,7 +35,6 @@ const columns: Column<ClusterUpdateHost>[] = [
 const isActive = ({ phase }: ClusterUpdate) => phase === "running" || phase === "paused";
 
 function whyNoUpload(update: ClusterUpdate) {
-  if (!update.available) return "Some hosts are older than 0.4.0. Use lqx cluster update.";
   return isActive(update) ? "An update is in progress." : undefined;
 }
 

@@ -31,9 +31,10 @@ export function VmHardware({ vm }: { vm: Vm }) {
           "Command line": boot.kernel.cmdline,
         }
       : {
-          Firmware: boot.firmware.secure_boot
-            ? "UEFI with Secure Boot"
-            : FIRMWARE_LABELS[vm.firmware ?? "uefi"],
+          Firmware:
+            "firmware" in boot && boot.firmware.secure_boot
+              ? "UEFI with Secure Boot"
+              : FIRMWARE_LABELS[vm.firmware ?? "uefi"],
         };
   return (
     <>

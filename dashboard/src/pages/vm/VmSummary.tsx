@@ -13,6 +13,7 @@ import { enabledLabel, OS_LABELS, PANIC_LABELS, RESTART_LABELS } from "~/format/
 import { humanize, plural, sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { formatBytes, formatMib } from "~/format/units";
+import { variantName } from "~/format/variants";
 import { editSettingsAction } from "~/forms/vm-settings/VmSettingsSheet";
 import { ResourcePoolName } from "~/pages/ResourcePoolsPage";
 import { UnsupportedCard } from "~/pages/sites/UnsupportedCard";
@@ -135,9 +136,8 @@ function describeStorage({ storage }: Vm) {
 
 function describeExit(exit: VmExit) {
   if (typeof exit === "string") return humanize(exit);
-  return "vmm_error" in exit
-    ? exit.vmm_error.message
-    : `The VMM exited: ${exit.process_died.status}`;
+  if ("vmm_error" in exit) return exit.vmm_error.message;
+  return "process_died" in exit ? `The VMM exited: ${exit.process_died.status}` : variantName(exit);
 }
 
 function BottleneckNotice({ vm }: { vm: string }) {

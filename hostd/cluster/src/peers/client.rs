@@ -11,7 +11,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use hostd_sys::tasks::spawn;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;

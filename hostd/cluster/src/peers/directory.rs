@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use api::ids::HostId;
 use hostd_state::State;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use serde::{Deserialize, Serialize};
 
 /// The file's name in the folder of the host's key pair.

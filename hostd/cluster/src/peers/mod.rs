@@ -25,7 +25,7 @@ use std::sync::{Arc, RwLock};
 
 use api::ids::HostId;
 use hostd_state::State;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 

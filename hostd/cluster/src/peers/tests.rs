@@ -239,7 +239,7 @@ async fn tunnel(from: &Served, to: &Served, offer: Offer, cipher: Cipher) -> [(T
         opened.await.unwrap(),
         listener.accept_with_offer().await.unwrap(),
     ];
-    ends.map(|(tunnel, other)| (tunnel, offer.agree(other)))
+    ends.map(|(tunnel, other)| (tunnel, offer.agree(other).unwrap()))
 }
 
 /// A socket for a process, and its relay.
@@ -296,28 +296,29 @@ async fn a_relay_works_without_the_runtime_and_delivers_last_words() {
     while near.write_all(&[0; 4096]).is_ok() {}
 }
 
-/// 0.2.0 makes no offer and serves its tunnels through tokio-rustls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_without_an_offer_gets_three_relayed_streams_that_end_with_their_relay() {
+async fn a_relayed_stream_ends_with_its_relay() {
     let (source, destination) = (serve(who()).await, serve(who()).await);
     introduce(&[&source, &destination]);
     let (peers, from) = (&destination.peers, source.peers.host());
     let offer = Offer::of_this_host(None).await.unwrap();
     let mut listener = peers.listen_with_offer(from, "test", Some(offer));
-    let mut old = source
+    let mut far = source
         .peers
         .open_tunnel(peers.host(), "test")
         .await
         .unwrap();
-    let (accepted, other) = listener.accept_with_offer().await.unwrap();
-    let terms = offer.agree(other);
-    assert_eq!((terms.streams, terms.kernel_tls), (3, false));
-    let (mut new, relay) = socket(&destination, (accepted, terms));
-    new.write_all(b"!").unwrap();
-    assert_eq!(old.read_u8().await.unwrap(), b'!');
+    let (accepted, _) = listener.accept_with_offer().await.unwrap();
+    let terms = Terms {
+        streams: 1,
+        kernel_tls: false,
+    };
+    let (mut near, relay) = socket(&destination, (accepted, terms));
+    near.write_all(b"!").unwrap();
+    assert_eq!(far.read_u8().await.unwrap(), b'!');
     drop(relay);
-    assert_eq!(new.read(&mut [0]).unwrap(), 0);
-    assert!(old.read_u8().await.is_err());
+    assert_eq!(near.read(&mut [0]).unwrap(), 0);
+    assert!(far.read_u8().await.is_err());
 }
 
 #[tokio::test]

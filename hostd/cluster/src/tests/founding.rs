@@ -49,7 +49,7 @@ async fn one_of_three_goes_on_alone_and_who_comes_back_is_a_stranger() {
 fn what_only_its_log_has_is_kept() {
     let dir = TempDir::new().unwrap();
     let host = HostId(Uuid::from_u128(1));
-    let peer = hostd_state::hosts::Peer {
+    let peer = hostd_state::records::hosts::Peer {
         address: ([127, 0, 0, 1], 7443).into(),
         key: Peers::ephemeral(host).unwrap().key().to_owned(),
     };

@@ -11,9 +11,10 @@ use api::ids::{AuditId, HostId};
 use api::names::Name;
 use api::units::{Mib, Millis};
 use api::users::{AuditRecord, Secret};
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
-use hostd_state::{Command, Meta, State, snapshot};
+use hostd_state::apply::level::LEVEL;
+use hostd_state::apply::snapshot;
+use hostd_state::records::hosts::Peer;
+use hostd_state::{Command, Meta, State};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -21,9 +22,10 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::listener::Limits;
+use crate::log::Log;
 use crate::metrics::Metrics;
 use crate::peers::{Introduction, PeerServer, Peers};
-use crate::types::Member;
+use crate::types::{Entry, Member, Vote};
 use crate::{Cluster, ClusterConfig, Founding, ProposeError, found, last_state};
 
 /// For what takes a few elections on a busy machine.
@@ -190,12 +192,44 @@ impl Host {
         host
     }
 
+    /// Starts hosts with these logs. They get new keys and addresses, which override the state's.
+    pub(super) async fn resume_all(logs: Vec<(HostId, Vec<Entry>)>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for (id, entries) in logs {
+            let off = Off::new(id.0.as_u128(), LEVEL);
+            let raft = off.dir.path().join("raft");
+            std::fs::create_dir(&raft).unwrap();
+            let (log, last) = (Log::open(&raft).unwrap(), entries.last().unwrap().log_id);
+            let vote = Vote::new(last.leader_id.term, last.leader_id.node_id);
+            log.vote_save(&vote).await.unwrap();
+            log.entries_append(entries, drop).unwrap();
+            log.kept(last.index).await.unwrap();
+            let mut closed = log.closed();
+            drop(log);
+            let _ = closed.changed().await;
+            all.push(off);
+        }
+        let members = Vec::from_iter(all.iter().map(|it| (it.id, it.peer())));
+        let mut hosts = Vec::new();
+        for off in all {
+            let host = off.on().await;
+            host.peers.introduce(Introduction {
+                members: members.clone(),
+                revision: Some(u64::MAX),
+            });
+            hosts.push(host);
+        }
+        hosts
+    }
+
     /// Another one in this cluster, of the same version.
     pub(super) async fn join(&self, number: u128) -> Self {
         let off = Off::new(number, self.level);
         self.admit(off.id, off.peer()).await;
         let known = |state: &State| {
-            let peer = |host: &hostd_state::hosts::HostRecord| Some((host.id, host.peer.clone()?));
+            let peer = |host: &hostd_state::records::hosts::HostRecord| {
+                Some((host.id, host.peer.clone()?))
+            };
             state.hosts().filter_map(peer).collect()
         };
         let members = self.cluster.read(known);

@@ -2,7 +2,7 @@
 
 use api::ErrorCode;
 use api::units::Millis;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta, State};
 
 use super::lab::{Host, PATIENCE, cluster_with};
@@ -15,7 +15,7 @@ async fn ask_for_news(host: &Host) -> Result<(), ProposeError> {
     asked.map(drop)
 }
 
-async fn reaches_level(host: &Host, level: u32) {
+pub(super) async fn reaches_level(host: &Host, level: u32) {
     let mut applied = host.cluster.watch();
     let reached = applied.wait_for(|_| host.cluster.read(State::level) == level);
     tokio::time::timeout(PATIENCE, reached)

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use api::appliances::Appliance;
 use api::images::ImageFormat;
-use hostd_state::volumes::ImagePart;
+use hostd_state::records::volumes::ImagePart;
 use vmm::disk::content::{ImageFormat as Packed, Parts};
 
 use super::{Scratch, Unpacker, open_disk};

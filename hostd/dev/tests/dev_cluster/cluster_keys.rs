@@ -19,11 +19,11 @@ use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hostd::auth::{HashCost, Passwords};
-use hostd::backup::Backup;
+use hostd::joining::backup::Backup;
 use hostd::storage::keyring::{ClusterKey, Keyring};
 use hostd_dev::{ADMIN, DevCluster, DevHost};
 use hostd_fake::PyKmip;
-use hostd_state::encryption::{KeyLabel, KeyOwner};
+use hostd_state::records::encryption::{KeyLabel, KeyOwner};
 use serde_json::{from_value, json};
 
 use super::support::retry;
@@ -350,7 +350,7 @@ async fn collect_evidence(api: &Client, root: &Path) -> Result<Vec<u8>> {
 
     let sealed = back_up(api).await?;
     let backup = Backup::open(&Passwords::new(HashCost::CHEAPEST), passphrase(), &sealed).await?;
-    let state = hostd_state::snapshot::encode(&backup.state)?;
+    let state = hostd_state::apply::snapshot::encode(&backup.state)?;
     fs::write(root.join("backup"), state)?;
     Ok(sealed)
 }

@@ -137,7 +137,7 @@ async fn rsyslog_reads_both_framings() -> Result<()> {
         let settings = json!({
             "server": "127.0.0.1", "port": site.port, "transport": "tcp", "framing": framing,
         });
-        site.api.syslog_set_with(&from_value(settings)?).await?;
+        site.api.syslog_set(&from_value(settings)?).await?;
         // The previous connection still gets the record of the change.
         retry(async || {
             ensure!(site.api.syslog_get().await?.audit_pending == 0);

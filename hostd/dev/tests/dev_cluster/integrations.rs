@@ -54,6 +54,7 @@ fn released_client_names_and_module_options_remain() -> Result<()> {
 #[test]
 #[ignore = "full tier: `make test ONLY=python`"]
 fn python_reads_every_list() -> Result<()> {
+    pytest("test_newer_hosts.py", "")?;
     pytest("test_python.py", "")
 }
 

@@ -25,6 +25,7 @@ mod points_in_time;
 mod pool_evacuation;
 mod prometheus;
 mod registration;
+mod released_disks;
 mod replicated;
 mod schedules;
 mod server_certificates;

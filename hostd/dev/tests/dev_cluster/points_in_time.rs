@@ -12,7 +12,7 @@ use anyhow::{Result, ensure};
 use api::ErrorCode;
 use api::client::Client;
 use api::ids::{TaskId, VmId, VolumeId};
-use hostd::points_in_time::{PointsInTime, Request};
+use hostd::protection::points_in_time::{PointsInTime, Request};
 use hostd::storage::point_in_time::{Checkpoint, PointInTime};
 use hostd_dev::DevCluster;
 use hostd_fake::FakeLauncher;

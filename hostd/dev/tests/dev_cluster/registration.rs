@@ -10,8 +10,9 @@ use api::client::Client;
 use api::ids::{PoolId, TaskId, VmId};
 use api::vms::{Vm, VmPhase};
 use hostd_dev::{DevCluster, DevHost};
-use hostd_state::backups::{Definition, Registration};
-use hostd_state::{Command, Meta, State, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::jobs::backups::{Definition, Registration};
+use hostd_state::{Command, Meta, State};
 use serde_json::{Value, from_value, json, to_value};
 
 use super::TIMEOUT;

@@ -69,6 +69,7 @@ async fn a_jump_to_the_time_of_a_shutdown_raises_an_alert_and_stops_nothing() ->
         let alerts = api.alert_list().await?.items;
         let missed = alerts.iter().find(|it| it.kind == "schedule_missed");
         ensure!(missed.is_some_and(|it| it.message.contains("the clock has jumped")));
+        ensure!(missed.and_then(|it| it.object_kind) == Some(api::events::Noun::Schedule));
         Ok(())
     })
     .await?;

@@ -173,7 +173,7 @@ async fn vms_that_changed_after_the_backup_start_with_their_latest_disk_and_tpm(
     done(&api, api.vm_snapshot_revert(moved.vm, "kept").await?.task).await?;
     assert_eq!(moved.run(&api, &host, 4).await?, (1, 1));
     assert_eq!(
-        host.read_state(hostd_state::invariants::violations)?,
+        host.read_state(hostd_state::apply::invariants::violations)?,
         [""; 0]
     );
     Ok(())

@@ -53,7 +53,7 @@ async fn forward(api: &Client) -> Result<(TcpListener, Value)> {
     });
     let mut request = settings.clone();
     request["framing"] = json!("line_feed");
-    api.syslog_set_with(&from_value(request)?).await?;
+    api.syslog_set(&from_value(request)?).await?;
     Ok((listener, settings))
 }
 
@@ -68,7 +68,7 @@ async fn messages_end_with_a_line_feed_and_a_released_request_keeps_that() -> Re
     api.syslog_set(&from_value(settings.clone())?).await?;
     assert_eq!(api.syslog_get().await?.framing, SyslogFraming::LineFeed);
     settings["framing"] = json!("octet_counting");
-    api.syslog_set_with(&from_value(settings)?).await?;
+    api.syslog_set(&from_value(settings)?).await?;
     assert_eq!(
         api.syslog_get().await?.framing,
         SyslogFraming::OctetCounting

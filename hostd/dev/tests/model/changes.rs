@@ -53,7 +53,7 @@ impl Run<'_> {
                 self.start().await?;
                 self.state().vm["boot"]["firmware"]["secure_boot"] = is_secure;
             }
-            Step::HotRemove if vm["machine"] == "q35-lqx-4" => {
+            Step::HotRemove if vm["machine"].as_str() >= Some("q35-lqx-4") => {
                 self.stop().await?;
                 let nic = fields::nic(self.number, self.step() + 128);
                 self.api().send("vm_nic_add @vm", nic.clone()).await?;

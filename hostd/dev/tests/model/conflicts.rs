@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, bail};
 use api::client::ClientError;
-use hostd_state::conflicts::{Activity, Operation, Verdict};
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::rules::conflicts::{Activity, Operation, Verdict};
 use serde_json::{Value, json};
 
 use crate::guest::export;

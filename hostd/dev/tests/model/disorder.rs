@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail, ensure};
 use api::client::ClientError;
-use hostd_state::conflicts::Operation;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::rules::conflicts::Operation;
 use serde_json::{Value, json};
 
 use crate::lab::{Interruption, eventually};

@@ -22,7 +22,7 @@ use vmm::disk::on_demand::{self, PresenceMap, Progress};
 use vmm::disk::point_in_time::Server;
 use vmm::disk::qcow2::Format;
 use vmm::disk::{Access, DiskBackend, extents, flush};
-use vmm::standstill::Standstill;
+use vmm::pause::PauseConditions;
 
 use super::{FakeLauncher, Process, Table};
 use crate::lock;
@@ -33,7 +33,7 @@ mod moves;
 type Device = Arc<Mutex<Box<dyn DiskBackend>>>;
 
 /// The registries of disks and copies, and the devices.
-type OpenDisks = (Standstill, BTreeMap<VolumeId, Device>);
+type OpenDisks = (PauseConditions, BTreeMap<VolumeId, Device>);
 
 #[derive(Default)]
 pub(super) struct GuestDisks {
@@ -62,7 +62,7 @@ impl GuestDisks {
     }
 
     pub(super) fn close(&mut self) {
-        if let Some((Standstill { disks, .. }, _devices)) = self.open.take() {
+        if let Some((PauseConditions { disks, .. }, _devices)) = self.open.take() {
             disks.end_point_in_time("the simulated VM's files have changed");
             self.logs = disks.save_logs();
         }
@@ -137,7 +137,7 @@ impl Process {
         if let Some(open) = state.open.take() {
             return Ok(state.open.insert(open));
         }
-        let (machine, mut devices) = (Standstill::new(None)?, BTreeMap::new());
+        let (machine, mut devices) = (PauseConditions::new(None)?, BTreeMap::new());
         let files = self.opened.iter().flat_map(|it| &it.disks);
         for (volume, files) in self.volumes.iter().zip(files) {
             let plan = state.plans.get(volume).ok_or(io::ErrorKind::NotFound)?;
@@ -150,7 +150,7 @@ impl Process {
             let id = disk_id(*volume);
             let map = (self.opened.as_ref()).and_then(|it| it.presence_maps.get(volume));
             let chain = chain(plan, files, map.is_some())?;
-            let device = (machine.disks).open(&id, chain, size, &machine.lease);
+            let device = (machine.disks).open(&id, chain, size, None, &machine.lease);
             let mut device = device.map_err(io::Error::other)?;
             if let Some(map) = map {
                 let map = PresenceMap::open(map.try_clone()?, copy_id(*volume));

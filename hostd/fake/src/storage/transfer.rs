@@ -4,7 +4,7 @@ use std::fs::File;
 
 use api::ids::{ImageId, VmId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use hostd_storage::transfer::{TransferPlan, Transfers};
 use hostd_storage::{Attachment, DiskLayers, FirmwareFiles, Overlay, TpmState, Volumes};
 use hostd_sys::fault;

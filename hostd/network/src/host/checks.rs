@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use api::host_network::HostNetwork;
 use api::system::{AddressMode, NetworkSettings};
 use api::{ApiError, ErrorCode};
-use hostd_state::networks::uplinks::{HostNetworkReport, UplinkReport, VLANS};
+use hostd_state::records::networks::{HostNetworkReport, UplinkReport};
+use hostd_state::transitions::networks::uplinks::VLANS;
 use ipnet::IpNet;
 
 use super::{INTERFACE_PREFIX, MANAGEMENT_DEVICE, interfaces};
@@ -264,31 +265,6 @@ fn nic_mtu(settings: &NetworkSettings, is_named: impl Fn(&str) -> bool) -> u16 {
     uplink.and_then(|it| it.mtu).unwrap_or(MTU)
 }
 
-/// Keeps settings usable by a release without uplinks and stable NIC names, to which the host can
-/// still roll back.
-pub fn for_rollback(
-    host: &HostNetwork,
-    mut settings: NetworkSettings,
-) -> Result<NetworkSettings, ApiError> {
-    let is_extended = |it: &NetworkSettings| needs_named_nic(it) || it.ipv6.is_some();
-    // A host whose seed had such settings never ran that release.
-    if is_extended(&settings) && !is_extended(&host.settings) {
-        return Err(ApiError::new(
-            ErrorCode::NotReady,
-            "uplinks, VLANs, interfaces and IPv6 are unavailable until all hosts are updated",
-            "finish the update, then try again",
-        ));
-    }
-    let nic = host
-        .nics
-        .iter()
-        .find(|it| Some(&it.name) == settings.nic.as_ref());
-    if let Some(alias) = nic.and_then(|it| it.aliases.first()) {
-        settings.nic = Some(alias.clone());
-    }
-    Ok(settings)
-}
-
 /// What the cluster needs to know of a host that has `settings`.
 pub fn report(host: &HostNetwork, settings: &NetworkSettings) -> HostNetworkReport {
     let mut uplinks: Vec<_> = settings
@@ -323,31 +299,9 @@ pub fn report(host: &HostNetwork, settings: &NetworkSettings) -> HostNetworkRepo
 
 #[cfg(test)]
 mod tests {
-    use api::host_network::{HostInterface, NicStatus, Uplink};
+    use api::host_network::{HostInterface, Uplink};
 
     use super::*;
-
-    #[test]
-    fn settings_stay_readable_while_a_rollback_is_possible() {
-        let mut host = HostNetwork::default();
-        host.nics.push(NicStatus {
-            name: "enp1s0".into(),
-            aliases: vec!["eth0".into()],
-            ..NicStatus::default()
-        });
-        let mut settings = NetworkSettings {
-            nic: Some("enp1s0".into()),
-            ..NetworkSettings::default()
-        };
-        assert_eq!(
-            for_rollback(&host, settings.clone()).unwrap().nic.unwrap(),
-            "eth0"
-        );
-        settings.vlan = Some(10);
-        assert!(for_rollback(&host, settings.clone()).is_err());
-        host.settings.vlan = Some(11);
-        assert!(for_rollback(&host, settings).is_ok());
-    }
 
     #[test]
     fn bad_settings_are_refused_with_the_cause() {

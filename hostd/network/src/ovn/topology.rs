@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use api::ids::{HostId, NetworkId, RouterId};
 use api::networks::NetworkKind;
 use hostd_state::State;
-use hostd_state::networks::Subnet;
-use hostd_state::sdn::RouterRecord;
+use hostd_state::records::networks::RouterRecord;
+use hostd_state::rules::networks::Subnet;
 use ipnet::Ipv4Net;
 
 use crate::policy::{Policy, Port};

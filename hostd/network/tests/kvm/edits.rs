@@ -2,7 +2,7 @@
 
 use hostd_network::bridge::{BridgeLinks, bridge_name};
 use hostd_network::{Links, NetworkPlan, PlanKind, PortSpec};
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 
 use crate::lab::{Node, bridged, driver, plan, tagged};
 

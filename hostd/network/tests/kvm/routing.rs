@@ -7,8 +7,8 @@ use api::network_services::{ForwardProtocol, PortForward, Vpn, VpnClient};
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use hostd_network::{Guest, Links, NetworkPlan, PlanKind, wireguard};
-use hostd_state::networks::Subnet;
-use hostd_state::networks::services::VpnRecord;
+use hostd_state::records::networks::VpnRecord;
+use hostd_state::rules::networks::Subnet;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, UdpSocket};
 

@@ -14,7 +14,7 @@ use hostd_network::connections::{saturated, size_table, usage};
 use hostd_network::firewall::FirewallPlan;
 use hostd_network::policy::{Port, Remote, Rule};
 use hostd_network::{NetworkPlan, PlanKind};
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 
 use crate::lab::{Node, bridged, driver, firewall_plan, load, plan, until};
 

@@ -10,7 +10,7 @@ use api::units::Millis;
 pub(super) const STEP_MAX_SECONDS: u64 = 300;
 /// 1 January 2025. An earlier time comes from a hardware clock that was reset. Such clocks have no
 /// vote, because identical servers agree on their wrong time after a power cut.
-const EARLIEST_SECONDS: i64 = hostd_state::clock::EARLIEST.0.cast_signed() / 1000;
+const EARLIEST_SECONDS: i64 = hostd_state::records::clock::EARLIEST.0.cast_signed() / 1000;
 /// A host reports this stratum or a higher one unless its time comes from a server.
 const LOCAL_STRATUM: u8 = 10;
 

@@ -4,7 +4,7 @@ use api::ids::{TokenId, UserId};
 use api::users::{PasswordChange, PasswordReset, Role, Secret, User, UserUpdate};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::users::UserRecord;
+use hostd_state::records::users::UserRecord;
 
 use super::setup::{password_proves, user};
 use crate::auth::Caller;

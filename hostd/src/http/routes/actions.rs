@@ -8,11 +8,11 @@ use api::units::{Mib, Millis};
 use api::users::{Role, UserUpdate};
 use api::vms::Can;
 use api::volumes::VolumeUpdate;
-use hostd_state::access::Resource;
-use hostd_state::conflicts::Operation;
-use hostd_state::exports::Subject;
+use hostd_state::jobs::exports::Subject;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::records::{Problem, Reason};
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::rules::access::Resource;
+use hostd_state::rules::conflicts::Operation;
 use hostd_state::{Command, Meta, Refused, State};
 
 use crate::auth::policy::authorize_endpoint;
@@ -40,7 +40,7 @@ pub(super) async fn vm_actions(call: Call) -> Result<Reply, ApiError> {
             let latest = latest
                 .ok_or_else(|| Refused::invalid("the VM has no snapshots", "create a snapshot"))?;
             // The preview of a revert checks the chosen snapshot.
-            if act == SnapshotAct::Revert && state.has(hostd_state::Feature::WholeSnapshots) {
+            if act == SnapshotAct::Revert {
                 return (state.permits(Operation::Change, record))
                     .and(state.permits(Operation::Revert, record));
             }

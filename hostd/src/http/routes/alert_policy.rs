@@ -9,6 +9,7 @@ use api::names::{Name, Ref};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use hostd_state::transitions::alerts::AlertPolicyChange as Change;
+use hostd_state::transitions::history::alerts::for_log;
 
 use super::monitoring::monitor;
 use crate::http::call::{Call, Reply, gone_meanwhile, object_of};
@@ -143,7 +144,7 @@ async fn set_acknowledgement(
     })?;
     let object = format!("{}: {}", alert.kind, alert.message);
     let change = Change::Acknowledge {
-        alert: Box::new(alert.clone()),
+        alert: Box::new(for_log(&alert)),
         acknowledgement: acknowledgement.clone(),
     };
     let (revision, _) = call.propose(&object, command(change)).await?;

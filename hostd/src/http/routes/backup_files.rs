@@ -191,7 +191,7 @@ async fn audit_failure(call: &Call, object: &str, error: ApiError) -> ApiError {
         error = error.message,
         "could not read from a backup"
     );
-    let code = hostd_state::refused::code_name(error.code);
+    let code = hostd_state::records::refused::code_name(error.code);
     if let Err(error) = call.note(object, &code).await {
         tracing::warn!(%error, "could not record a failed read of a backup in the audit log");
     }

@@ -6,25 +6,24 @@ use std::time::Duration;
 use api::ApiError;
 use api::access::Action;
 use api::backup_schedules::{
-    BackupAgeLimit, BackupSchedule, BackupScheduleRequest, BackupScheduleRun,
+    BackupAgeLimit, BackupSchedule, BackupScheduleRun, BackupScheduleSpec,
 };
 use api::backup_targets::{BackupTarget, BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{
-    BackupDiskAttach, VmBackup, VmBackupCreate, VmRestoreMappedRequest, VmRestorePreview,
-    VmRestoreRequest, VmRestoreStarted,
+    BackupDiskAttach, VmBackup, VmBackupCreate, VmRestore, VmRestoreMapped, VmRestorePreview,
+    VmRestoreStarted,
 };
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::projects::ObjectKind;
-use api::vms::{DEVICES_MAX, VmPatch};
+use api::vms::{DEVICES_MAX, VmUpdate};
 use api::volumes::Volume;
-use hostd_state::access::Resource;
-use hostd_state::backups::{BackupChange, BackupDiskIds, RestoreIds};
-use hostd_state::{Command, Feature, Refused, State};
+use hostd_state::jobs::backups::{BackupChange, BackupDiskIds, RestoreIds};
+use hostd_state::rules::access::Resource;
+use hostd_state::{Command, Refused, State};
 use uuid::Uuid;
 
 use super::vms::{self, random_macs};
-use crate::auth::byte_order_mark;
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
@@ -90,14 +89,8 @@ pub(super) async fn backup_target_rescan(call: Call) -> Result<Reply, ApiError> 
     update_target(call, Box::default()).await
 }
 
-async fn update_target(call: Call, mut update: Box<BackupTargetUpdate>) -> Result<Reply, ApiError> {
+async fn update_target(call: Call, update: Box<BackupTargetUpdate>) -> Result<Reply, ApiError> {
     let (target, object) = target_of(&call)?;
-    // Hosts before 0.3.0 need the stored byte order mark to open a repository that has one.
-    let (stored, _) = call.look(|state| {
-        let access = &state.backup_target(target)?.access;
-        (!state.has(Feature::BackupUpkeep)).then(|| byte_order_mark::strip(&access.passphrase))
-    })?;
-    (update.passphrase).take_if(|new| Some(&*new) == stored.as_ref());
     let change = BackupChange::TargetUpdate {
         target,
         task: TaskId::mint(),
@@ -202,8 +195,7 @@ pub(super) async fn vm_backup_verify(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_backup_restore(call: Call) -> Result<Reply, ApiError> {
-    let mut request = VmRestoreMappedRequest::default();
-    request.restore = call.body()?;
+    let request = VmRestoreMapped::from(call.body::<VmRestore>()?);
     restore(call, request).await
 }
 
@@ -213,7 +205,7 @@ pub(super) async fn vm_backup_restore_mapped(call: Call) -> Result<Reply, ApiErr
 }
 
 pub(super) async fn vm_backup_restore_preview(call: Call) -> Result<Reply, ApiError> {
-    let request: VmRestoreMappedRequest = call.body()?;
+    let request: VmRestoreMapped = call.body()?;
     let command = restore_command(&call, backup_of(&call)?.0, request.clone())?;
     let (state, revision) = call.look(State::clone)?;
     let mut preview = VmRestorePreview::default();
@@ -225,10 +217,10 @@ pub(super) async fn vm_backup_restore_preview(call: Call) -> Result<Reply, ApiEr
 fn authorize_choices(
     call: &Call,
     backup: BackupId,
-    request: &VmRestoreMappedRequest,
+    request: &VmRestoreMapped,
 ) -> Result<(), ApiError> {
     let spec = &request.restore;
-    if spec.settings == VmPatch::default()
+    if spec.settings == VmUpdate::default()
         && spec.networks.is_empty()
         && request.security_groups.is_empty()
     {
@@ -248,7 +240,7 @@ fn authorize_choices(
 fn restore_command(
     call: &Call,
     backup: BackupId,
-    mut request: VmRestoreMappedRequest,
+    mut request: VmRestoreMapped,
 ) -> Result<Command, ApiError> {
     authorize_choices(call, backup, &request)?;
     super::time_zones::resolve_update(&mut request.restore.settings)?;
@@ -275,7 +267,7 @@ fn try_restore(
     call: &Call,
     mut state: State,
     command: &Command,
-    request: &VmRestoreRequest,
+    request: &VmRestore,
 ) -> Result<Vec<String>, Refused> {
     let meta = call.meta();
     state.understood(&meta, command)?;
@@ -288,7 +280,7 @@ fn try_restore(
     Ok(warnings.unwrap_or_default())
 }
 
-async fn restore(call: Call, request: VmRestoreMappedRequest) -> Result<Reply, ApiError> {
+async fn restore(call: Call, request: VmRestoreMapped) -> Result<Reply, ApiError> {
     let ((backup, object), spec) = (backup_of(&call)?, &request.restore);
     let object = match &spec.name {
         Some(name) => format!("{object} as {name}"),
@@ -394,7 +386,8 @@ pub(super) async fn backup_schedule_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn backup_schedule_create(call: Call) -> Result<Reply, ApiError> {
-    let (spec, scope) = call.body::<BackupScheduleRequest>()?.split();
+    let mut spec: BackupScheduleSpec = call.body()?;
+    let scope = spec.scope.take();
     let zone = super::time_zones::rules(spec.time_zone.as_deref())?;
     let (schedule, object) = (BackupScheduleId::mint(), spec.name.to_string());
     save_schedule(
@@ -412,7 +405,8 @@ pub(super) async fn backup_schedule_create(call: Call) -> Result<Reply, ApiError
 
 pub(super) async fn backup_schedule_update(call: Call) -> Result<Reply, ApiError> {
     let (schedule, object) = schedule_of(&call)?;
-    let (spec, scope) = call.body::<BackupScheduleRequest>()?.split();
+    let mut spec: BackupScheduleSpec = call.body()?;
+    let scope = spec.scope.take();
     let zone = super::time_zones::rules(spec.time_zone.as_deref())?;
     save_schedule(
         call,

@@ -8,7 +8,7 @@ use api::system::PowerAction;
 use api::{ApiError, ErrorCode};
 use boot_trust::luks::RecoveryKey;
 use hostd_state::State;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 
 use super::hosts::here;
@@ -121,8 +121,8 @@ pub(super) async fn host_disks_unlock(call: Call) -> Result<Reply, ApiError> {
         let hint = "enter all eight groups of five digits";
         ApiError::new(ErrorCode::Invalid, "a recovery key has 40 digits", hint)
     })?;
-    let (boot, level) = boot_and_level(&call)?;
-    let done = spawn_blocking(move || boot.unlock_disks(&key, level)).await;
+    let (boot, _) = boot_and_level(&call)?;
+    let done = spawn_blocking(move || boot.unlock_disks(&key)).await;
     done.map_err(|error| internal("could not unlock the disks", &error))??;
     call.note(&host, "ok").await?;
     host_boot_get(call).await

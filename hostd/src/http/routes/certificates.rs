@@ -3,7 +3,7 @@
 use api::certificates::{Certificate, CertificateNamesSet, SiteCertificateSet};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::web::WebSetting;
+use hostd_state::transitions::settings::WebSetting;
 use hostd_sys::tasks::spawn_blocking;
 use rustls::pki_types::DnsName;
 

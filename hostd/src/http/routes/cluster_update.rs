@@ -1,8 +1,8 @@
 //! The rolling update of the cluster.
 
 use api::ApiError;
-use hostd_state::cluster_update::UpdateChange;
-use hostd_state::refused::code_name;
+use hostd_state::jobs::cluster_update::UpdateChange;
+use hostd_state::records::refused::code_name;
 use hostd_state::{Command, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;

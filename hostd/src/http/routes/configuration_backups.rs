@@ -5,7 +5,8 @@ use api::configuration_backups::{ConfigurationBackupSet, ConfigurationSource};
 use api::ids::TaskId;
 use axum::body::Body;
 use hostd_state::State;
-use hostd_state::backups::{Access, BackupChange};
+use hostd_state::jobs::backups::BackupChange;
+use hostd_state::records::backups::Access;
 
 use super::backups::command;
 use super::joining::prove_owner;

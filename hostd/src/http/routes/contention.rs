@@ -2,8 +2,8 @@
 
 use api::access::Action;
 use api::{ApiError, ErrorCode};
-use hostd_state::access::Resource;
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
+use hostd_state::rules::access::Resource;
 use hostd_state::{State, VmRecord};
 
 use super::monitoring::{monitor, seconds};

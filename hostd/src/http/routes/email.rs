@@ -4,7 +4,7 @@ use api::email::{Email, EmailSettings};
 use api::monitoring::Notification;
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::web::WebSetting;
+use hostd_state::transitions::settings::WebSetting;
 
 use super::monitoring::monitor;
 use crate::http::call::{Call, Reply};

@@ -3,7 +3,7 @@
 use api::ApiError;
 use api::encryption::{EncryptionPolicy, KeyFile, KeyServerSet};
 use api::ids::{PoolId, ProjectId};
-use hostd_state::encryption::EncryptionChange;
+use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_state::{Command, State};
 
 use crate::cluster::tls::site::expiry;

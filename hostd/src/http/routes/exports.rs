@@ -12,8 +12,8 @@ use api::{ApiError, ErrorCode};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
-use hostd_state::access::Resource;
-use hostd_state::exports::Subject;
+use hostd_state::jobs::exports::Subject;
+use hostd_state::rules::access::Resource;
 use hostd_state::{State, VmRecord};
 
 use crate::http::call::{Call, Reply};

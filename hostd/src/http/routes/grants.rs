@@ -5,7 +5,9 @@ use api::ids::{GrantId, TokenId, VmId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 use api::{ApiError, ErrorCode};
-use hostd_state::access::{AccessChange, Actions, GrantRecord, GrantScope, Resource};
+use hostd_state::records::access::{GrantRecord, GrantScope};
+use hostd_state::rules::access::{Actions, Resource};
+use hostd_state::transitions::access::AccessChange;
 use hostd_state::{Command, State};
 use uuid::Uuid;
 
@@ -214,7 +216,7 @@ fn scope(call: &Call, state: &State, request: &GrantCreate) -> Result<GrantScope
     }
 }
 
-/// `hostd_state::audit` recognizes a grant to a token by this wording.
+/// `hostd_state::records::audit` recognizes a grant to a token by this wording.
 fn describe(grant: &Grant) -> String {
     let subject = match grant.subject_kind {
         SubjectKind::User => "user",

@@ -7,7 +7,6 @@ use api::system::NetworkSettings;
 use api::verification::{VerificationCheck, VerificationReport, VerificationResult};
 use api::{ApiError, ErrorCode};
 use futures_util::future::join_all;
-use hostd_state::Feature;
 
 use crate::cluster::FailoverSuspension;
 use crate::host::network_change::{self, resume_failover_later};
@@ -45,10 +44,6 @@ async fn check(call: &Call, mut settings: NetworkSettings) -> Result<NetworkSett
     }
     if let Some(cluster) = &call.context.cluster {
         let now = status(call).await?;
-        let may_roll_back = !cluster.read(|it| it.has(Feature::HostNetworks));
-        if may_roll_back && call.context.system.management().is_some() {
-            settings = crate::network::host::for_rollback(&now, settings)?;
-        }
         cluster.read(|state| storage_interface::check(state, &now.settings, &settings))?;
         let (old, new) = (report(&now, &now.settings), report(&now, &settings));
         cluster.read(|state| state.check_host_network(&old, &new))?;
@@ -63,11 +58,11 @@ async fn suspend_failover(
     trial_seconds: u32,
 ) -> Result<Option<FailoverSuspension>, ApiError> {
     let context = &call.context;
-    let Some((cluster, host)) = context.cluster.as_ref().zip(context.host) else {
+    let Some(cluster) = &context.cluster else {
         return Ok(None);
     };
     let old = context.system.network_get().await?;
-    network_change::suspend_failover(cluster, host, (&old, settings), trial_seconds).await
+    network_change::suspend_failover(cluster, (&old, settings), trial_seconds).await
 }
 
 /// Saves and applies settings without a trial, for `PUT /system/network`.

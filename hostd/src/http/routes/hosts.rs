@@ -7,7 +7,7 @@ use api::affinity::ZoneSet;
 use api::hosts::{Host, HostRename, MaintenanceSet, Voting};
 use api::ids::HostId;
 use api::units::Millis;
-use hostd_state::hosts::HostRecord;
+use hostd_state::records::hosts::HostRecord;
 use hostd_state::{Command, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::sync::watch;
@@ -91,7 +91,7 @@ pub(super) async fn host_update(mut call: Call) -> Result<Reply, ApiError> {
     let written = call.context.system.update(file).await;
     let outcome = match &written {
         Ok(_) => "ok".to_owned(),
-        Err(error) => hostd_state::refused::code_name(error.code),
+        Err(error) => hostd_state::records::refused::code_name(error.code),
     };
     call.note(&host, &outcome).await?;
     Reply::json(&written?, None)

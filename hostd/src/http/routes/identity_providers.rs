@@ -6,7 +6,8 @@ use api::names::Ref;
 use api::sign_in::SignInProvider;
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::identity::{ProviderChange, ProviderRecord};
+use hostd_state::records::users::ProviderRecord;
+use hostd_state::transitions::identity::ProviderChange;
 
 use super::setup::fresh_secret;
 use crate::auth::providers::ldap::Directory;

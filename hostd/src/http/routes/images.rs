@@ -12,8 +12,8 @@ use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use futures_util::StreamExt;
-use hostd_state::edits::Edit;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::transitions::edits::Edit;
 use hostd_state::{Command, Fault, Meta, Report};
 use hostd_sys::tasks::spawn;
 use tokio::sync::watch;
@@ -201,7 +201,7 @@ pub(super) async fn image_upload(mut call: Call) -> Result<Reply, ApiError> {
         Ok(found) => found,
         Err(NotReceived::Refused(error)) => {
             // The record goes on waiting: the same bytes may be sent again.
-            let code = hostd_state::refused::code_name(error.code);
+            let code = hostd_state::records::refused::code_name(error.code);
             call.note(image.name.as_str(), &code).await?;
             if error.code != ErrorCode::InUse {
                 mark_interrupted(&call, image.id, &error).await;
@@ -223,7 +223,7 @@ pub(super) async fn image_upload(mut call: Call) -> Result<Reply, ApiError> {
             return Err(error);
         }
     };
-    let ready = Found::ready(found, image.id).for_level(call.look(|state| state.level())?.0);
+    let ready = Found::ready(found, image.id);
     let (revision, _) = call.propose(image.name.as_str(), ready).await?;
     let now = call.now("image", |state| {
         state.image(image.id).map(|i| state.image_view(i))
@@ -242,7 +242,7 @@ async fn mark_interrupted(call: &Call, image: ImageId, error: &ApiError) {
     };
     let fault = Fault::new(code, error.message.clone(), error.hint.clone());
     let command = Command::ImageUploadInterrupted { image, fault };
-    // Clusters with older hosts refuse the command. The upload can be resumed without it.
+    // The upload can be resumed without this record.
     if let Err(error) = cluster.propose(Meta::host(Millis::now()), command).await {
         tracing::debug!(%image, %error, "could not record an interrupted upload");
     }

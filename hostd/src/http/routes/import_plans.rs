@@ -2,10 +2,10 @@
 
 use api::ApiError;
 use api::ids::ImportPlanId;
-use api::import_plans::ImportPlanRequest;
+use api::import_plans::ImportPlanCreate;
 use api::import_sources::ImportSourceVm;
 use hostd_state::State;
-use hostd_state::imports::{ImportChange, Inspections};
+use hostd_state::jobs::imports::{ImportChange, Inspections};
 use hostd_sys::tasks::spawn_blocking;
 
 use super::import_sources::{import_command, import_service, import_source};
@@ -31,7 +31,7 @@ async fn save(call: &Call, object: &str, change: ImportChange) -> Result<Reply, 
 /// What the source reports, and a copy of the state, so that a long dry run delays no command.
 async fn dry_run_inputs(
     call: &Call,
-    spec: &ImportPlanRequest,
+    spec: &ImportPlanCreate,
 ) -> Result<(Vec<ImportSourceVm>, Inspections, State), ApiError> {
     let source = import_source(call, &spec.source)?;
     let imports = import_service(call)?;
@@ -53,7 +53,7 @@ pub(super) async fn import_plan_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
-    let spec: ImportPlanRequest = call.body()?;
+    let spec: ImportPlanCreate = call.body()?;
     let (listed, found, state) = dry_run_inputs(&call, &spec).await?;
     let (host, revision) = (call.context.host()?, state.revision());
     let preview = spawn_blocking(move || state.import_preview(host, &spec, &listed, &found)).await;
@@ -62,7 +62,7 @@ pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: Box<ImportPlanRequest> = call.body()?;
+    let spec: Box<ImportPlanCreate> = call.body()?;
     let object = spec.name.to_string();
     let (exists, _) = call.look(|state| {
         let mut plans = state.import_plans();

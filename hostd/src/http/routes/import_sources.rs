@@ -9,7 +9,8 @@ use api::import_sources::{
 };
 use api::names::Ref;
 use hostd_state::Command;
-use hostd_state::imports::{ImportChange, SourceRecord, SourceSnapshot};
+use hostd_state::jobs::imports::ImportChange;
+use hostd_state::records::imports::{SourceRecord, SourceSnapshot};
 
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::not_installed;

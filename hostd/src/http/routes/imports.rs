@@ -1,11 +1,11 @@
 //! Imports a VM from an OVA, or previews the import.
 
 use api::ApiError;
-use api::appliances::{Appliance, VmImportPreview, VmImportRequest};
+use api::appliances::{Appliance, VmImport, VmImportPreview};
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::images::{ImageFormat, ImageKind};
 use api::vms::VmMade;
-use hostd_state::vms::import::{Differences, property_value};
+use hostd_state::transitions::vms::import::{Differences, property_value};
 use hostd_state::{Command, State, VmRecord};
 
 use super::time_zones;
@@ -20,9 +20,7 @@ pub(super) fn disk_format(
     parsed: ImageFormat,
 ) -> Result<ImageFormat, ApiError> {
     let is_omitted = call.body::<serde_json::Value>()?.get("format").is_none();
-    // Below level 3, some hosts cannot detect formats, and the released default applies.
-    let can_detect = call.look(State::level)?.0 >= 3;
-    Ok(match is_omitted && can_detect && kind == ImageKind::Disk {
+    Ok(match is_omitted && kind == ImageKind::Disk {
         true => ImageFormat::Auto,
         false => parsed,
     })
@@ -71,29 +69,23 @@ pub(super) async fn vm_import_preview(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&preview, revision)
 }
 
-fn request(call: &Call) -> Result<VmImportRequest, ApiError> {
-    let mut request: VmImportRequest = call.body()?;
-    let offset = time_zones::resolve(&mut request.time_zone, request.rtc_offset_seconds)?;
-    // An offset of 0 is the default, and must not be in a command that older hosts receive.
-    let is_supported = call.look(State::default_machine)?.0.is_some();
-    request.rtc_offset_seconds = offset.filter(|seconds| is_supported || *seconds != 0);
+fn request(call: &Call) -> Result<VmImport, ApiError> {
+    let mut request: VmImport = call.body()?;
+    request.rtc_offset_seconds =
+        time_zones::resolve(&mut request.time_zone, request.rtc_offset_seconds)?;
     Ok(request)
 }
 
 /// The command, and the VM and configuration that it selects. If the request selects none, the
 /// state machine refuses the command.
-fn command(
-    call: &Call,
-    request: &VmImportRequest,
-    vm: VmId,
-) -> Result<(Command, Appliance), ApiError> {
+fn command(call: &Call, request: &VmImport, vm: VmId) -> Result<(Command, Appliance), ApiError> {
     let reference = call.reference("image")?;
     let (found, _) = call.look(|state| {
         let image = state.image_ref(&reference)?;
         let appliance = image
             .appliance
             .as_ref()
-            .and_then(|it| it.select_with(request).ok());
+            .and_then(|it| it.select(request).ok());
         Some((image.id, appliance.unwrap_or_default()))
     })?;
     let (image, appliance) = found.ok_or_else(|| not_found("image", &reference))?;
@@ -111,12 +103,7 @@ fn command(
 }
 
 /// Everything in which the VM differs from its source, apart from the requested overrides.
-fn warnings(
-    state: &State,
-    source: &Appliance,
-    request: &VmImportRequest,
-    vm: &VmRecord,
-) -> Vec<String> {
+fn warnings(state: &State, source: &Appliance, request: &VmImport, vm: &VmRecord) -> Vec<String> {
     let mut warnings = Differences::of(state, request, source, vm).changed;
     warnings.extend(state.vm_view_brief(vm).warnings);
     warnings.extend_from_slice(&source.warnings);

@@ -9,10 +9,11 @@ use api::joining::{
 };
 use api::users::{Role, Secret};
 use api::{ApiError, ErrorCode};
-use hostd_state::edits::Edit;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use hostd_state::records::{Problem, Reason};
-use hostd_state::{Command, State, joining};
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::joining;
+use hostd_state::{Command, State};
 
 use super::hosts;
 use super::setup::{fresh_secret, prove_setup};

@@ -4,7 +4,7 @@ use api::ids::PoolDiskId;
 use api::memory_tier::MemoryTierSet;
 use api::pools::HostDisk;
 use api::{ApiError, ErrorCode};
-use hostd_state::memory_tier::TierChange;
+use hostd_state::transitions::memory_tier::TierChange;
 use hostd_sys::tasks::spawn_blocking;
 
 use super::hosts::{change, here};

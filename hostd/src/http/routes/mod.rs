@@ -86,9 +86,8 @@ use tokio_util::sync::CancellationToken;
 use super::assets;
 use super::call::{Call, Reply};
 use super::context::Context;
-use super::dispatch::{Target, refuse};
+use super::dispatch::{Target, answer, refuse};
 use super::error::internal;
-use super::released_clients::answer;
 
 /// Each endpoint's handler is the function of the same name in one of these modules.
 mod handlers {
@@ -143,23 +142,15 @@ fn routes() -> Vec<Route> {
 
 /// The router: each row of the table with its handler, and a refusal for everything else.
 pub fn router(context: Arc<Context>, shutdown: CancellationToken) -> Router {
-    let target = |route: &Route| Target {
-        context: context.clone(),
-        shutdown: shutdown.clone(),
-        endpoint: route.endpoint,
-        handler: Arc::new(route.handler),
-    };
-    let all = routes();
     let mut router = super::site_peers::router(context.clone());
-    for route in &all {
-        let endpoint = route.endpoint;
-        let is_update = matches!(endpoint.method, Method::Put | Method::Patch);
-        let reads_it = |other: &&Route| {
-            other.endpoint.method == Method::Get && other.endpoint.path == endpoint.path
+    for Route { endpoint, handler } in routes() {
+        let target = Target {
+            context: context.clone(),
+            shutdown: shutdown.clone(),
+            endpoint,
+            handler: Arc::new(handler),
         };
-        let read = all.iter().find(reads_it).filter(|_| is_update);
-        let (target, read) = (target(route), read.map(target));
-        let service = move |request: Request<Body>| answer(target.clone(), read.clone(), request);
+        let service = move |request: Request<Body>| answer(target.clone(), request);
         router = router.route(&endpoint.full_path(), on(filter(endpoint.method), service));
     }
     router

@@ -1,7 +1,7 @@
 //! History, capacity, alerts and syslog.
 
 use api::ids::HostId;
-use api::syslog::{SyslogFraming, SyslogRequest};
+use api::syslog::{SyslogFraming, SyslogSettings};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use uuid::Uuid;
@@ -73,9 +73,8 @@ pub(super) async fn syslog_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn syslog_set(call: Call) -> Result<Reply, ApiError> {
-    let mut settings: SyslogRequest = call.body()?;
-    // A client that does not know the framing must not reset it. The default is omitted from the
-    // command, so that older hosts accept that.
+    let mut settings: SyslogSettings = call.body()?;
+    // An omitted framing is unchanged. The default is not stored.
     let (stored, _) = call.look(|state| state.syslog().settings.clone())?;
     let kept = stored
         .filter(|it| it.server == settings.server)
@@ -92,7 +91,7 @@ pub(super) async fn syslog_set(call: Call) -> Result<Reply, ApiError> {
         settings: Some(settings.clone()),
     };
     let (revision, _) = call.propose(&settings.server, command).await?;
-    Reply::json(&settings.settings(), revision)
+    Reply::json(&settings, revision)
 }
 
 pub(super) async fn syslog_delete(call: Call) -> Result<Reply, ApiError> {

@@ -6,8 +6,8 @@ use api::names::Name;
 use api::network_services::{PortForward, Reservation, Vpn, VpnClientCreate, VpnClientCreated};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::networks::NetworkRecord;
-use hostd_state::networks::services::{ServiceChange, VpnKeys};
+use hostd_state::records::networks::NetworkRecord;
+use hostd_state::transitions::networks::services::{ServiceChange, VpnKeys};
 
 use crate::http::call::{Call, Reply, gone_meanwhile};
 use crate::http::error::{bad_request, internal, not_found};

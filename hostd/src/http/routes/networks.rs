@@ -4,8 +4,8 @@ use api::ApiError;
 use api::ids::{NetworkId, TaskId};
 use api::networks::{Network, NetworkCreate};
 use api::projects::ObjectKind;
-use hostd_state::edits::Edit;
-use hostd_state::networks::NetworkRecord;
+use hostd_state::records::networks::NetworkRecord;
+use hostd_state::transitions::edits::Edit;
 use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply};

@@ -9,12 +9,13 @@ use api::pools::{
     LockRevocationSet, LunImport, LunScan, LunScanResult, PoolCreate, PoolKind, PoolUpdate,
 };
 use api::{ApiError, ErrorCode};
-use hostd_state::edits::Edit;
-use hostd_state::pools::datastore::{DatastoreChange, scan_settings};
-use hostd_state::pools::evacuation::EvacuationChange;
-use hostd_state::pools::lvm::{AddedDisk, DiskChange, LvmChange};
-use hostd_state::pools::nfs_locks::LockChange;
-use hostd_state::pools::replicated::ReplicationChange;
+use hostd_state::jobs::pool_evacuation::EvacuationChange;
+use hostd_state::records::pools::{AddedDisk, DiskChange};
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::pools::datastore::{DatastoreChange, scan_settings};
+use hostd_state::transitions::pools::lvm::LvmChange;
+use hostd_state::transitions::pools::nfs_locks::LockChange;
+use hostd_state::transitions::pools::replicated::ReplicationChange;
 use hostd_state::{Command, State};
 use hostd_sys::report::chain;
 
@@ -83,21 +84,7 @@ pub(super) async fn pool_update(call: Call) -> Result<Reply, ApiError> {
         state.pool_ref(reference).map(|p| p.id.0)
     })?;
     let pool = PoolId(id);
-    // The state machine checks this only from level 5.
-    let (checked, _) = call.look(|state| match state.pool(pool).zip(update.kind.as_ref()) {
-        Some((stored, kind)) => stored.check_secrets(kind),
-        None => Ok(()),
-    })?;
-    checked?;
-    // Hosts below level 4 can change the limits, and nothing else.
-    let revision = match update.new_limits() {
-        Some(limits) if update == PoolUpdate::of_limits(limits) => {
-            call.propose(&name, Command::PoolLimit { pool, limits })
-                .await?
-                .0
-        }
-        _ => call.edit(&name, Edit::Pool { id: pool, update }).await?,
-    };
+    let revision = call.edit(&name, Edit::Pool { id: pool, update }).await?;
     let now = call.now("pool", |state| state.pool(pool).map(|p| state.pool_view(p)))?;
     Reply::json(&now, revision)
 }

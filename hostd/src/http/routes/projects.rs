@@ -5,8 +5,9 @@ use api::access::Action;
 use api::ids::ProjectId;
 use api::names::Ref;
 use api::projects::{ObjectKind, ObjectRef, Project, ProjectMove, ProjectSpec, SharingSet};
-use hostd_state::access::Resource;
-use hostd_state::projects::{ObjectId, ProjectChange};
+use hostd_state::records::access::ObjectId;
+use hostd_state::rules::access::Resource;
+use hostd_state::transitions::projects::ProjectChange;
 use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply, object_of};

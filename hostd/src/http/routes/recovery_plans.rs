@@ -5,7 +5,7 @@ use api::ids::RecoveryPlanId;
 use api::projects::ObjectKind;
 use api::recovery_plans::{RecoveryKind, RecoveryPlan, RecoveryPlanSpec, RecoveryStart};
 use hostd_state::State;
-use hostd_state::sites::SiteChange;
+use hostd_state::jobs::sites::SiteChange;
 use uuid::Uuid;
 
 use super::sites::{

@@ -7,8 +7,9 @@ use api::ids::{HostId, PoolDiskId, PoolId, TaskId};
 use api::names::Name;
 use api::pools::Replicated;
 use api::pools::replicated::{DiskChoice, PoolDisksChange, PoolRecover, ReplicationPlanRequest};
-use hostd_state::pools::replicated::plan::{self, Offers, Selection};
-use hostd_state::pools::replicated::{CephKeys, ReplicationChange, recovery};
+use hostd_state::records::pools::replicated::CephKeys;
+use hostd_state::transitions::pools::replicated::plan::{self, Offers, Selection};
+use hostd_state::transitions::pools::replicated::{ReplicationChange, recovery};
 
 use crate::http::call::{Call, Reply};
 use crate::http::context::not_installed;

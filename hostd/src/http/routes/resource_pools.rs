@@ -4,7 +4,7 @@ use api::ApiError;
 use api::ids::{ResourcePoolId, VmId};
 use api::names::Ref;
 use api::resource_pools::{ResourcePool, ResourcePoolSpec, VmResourcePoolSet};
-use hostd_state::resource_pools::ResourcePoolChange;
+use hostd_state::transitions::resource_pools::ResourcePoolChange;
 use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply, object_of};

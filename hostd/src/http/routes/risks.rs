@@ -3,7 +3,7 @@
 use api::ApiError;
 use api::projects::ObjectKind;
 use hostd_state::Command;
-use hostd_state::edits::Edit;
+use hostd_state::transitions::edits::Edit;
 
 use super::monitoring::monitor;
 use super::vms;

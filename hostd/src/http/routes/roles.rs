@@ -10,7 +10,8 @@ use api::endpoints::{self, Rule};
 use api::ids::{GroupId, RoleId};
 use api::names::Ref;
 use api::projects::ObjectKind;
-use hostd_state::access::{AccessChange, Resource, Rights};
+use hostd_state::rules::access::{Resource, Rights};
+use hostd_state::transitions::access::AccessChange;
 use hostd_state::{Command, State};
 use serde::Serialize;
 

@@ -8,7 +8,7 @@ use api::names::Ref;
 use api::projects::ObjectKind;
 use api::routers::{FloatingIp, FloatingIpCreate, FloatingIpUpdate, Router, RouterSpec};
 use api::security_groups::{SecurityGroup, SecurityGroupSpec};
-use hostd_state::sdn::SdnChange;
+use hostd_state::transitions::sdn::SdnChange;
 use hostd_state::{Command, State};
 use serde::Serialize;
 

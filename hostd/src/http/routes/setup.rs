@@ -9,7 +9,7 @@ use api::units::Millis;
 use api::users::{Secret, SetupRequest, SetupStatus, TokenCreated, TokenKind, User};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::users::UserRecord;
+use hostd_state::records::users::UserRecord;
 
 use super::single_sign_on::ldap_sign_in;
 use super::totp::consume_code;

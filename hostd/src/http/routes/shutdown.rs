@@ -1,7 +1,7 @@
 //! Shutting down the whole cluster.
 
 use api::ApiError;
-use hostd_state::shutdown::ShutdownChange;
+use hostd_state::jobs::shutdown::ShutdownChange;
 use hostd_state::{Command, State};
 
 use crate::http::call::{Call, Reply};

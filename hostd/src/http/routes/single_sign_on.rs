@@ -10,7 +10,8 @@ use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use axum::http::header;
 use hostd_state::Command;
-use hostd_state::identity::{ProviderChange, ProviderRecord, require_enabled};
+use hostd_state::records::users::ProviderRecord;
+use hostd_state::transitions::identity::{ProviderChange, require_enabled};
 use url::Url;
 
 use super::identity_providers::{ProviderClient, client_of};

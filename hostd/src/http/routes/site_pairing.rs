@@ -9,8 +9,8 @@ use api::tasks::TaskPhase;
 use api::{ApiError, ErrorCode};
 use futures_util::future::join_all;
 use hostd_state::Command;
-use hostd_state::refused::code_name;
-use hostd_state::sites::{NewSite, SiteChange};
+use hostd_state::jobs::sites::{NewSite, SiteChange};
+use hostd_state::records::refused::code_name;
 use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 

@@ -6,8 +6,9 @@ use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::sites::{ReplicaSelection, SiteUpdate};
 use api::{ApiError, ErrorCode};
-use hostd_state::access::Resource;
-use hostd_state::sites::{ReplicaRecord, SiteChange};
+use hostd_state::jobs::sites::SiteChange;
+use hostd_state::records::sites::ReplicaRecord;
+use hostd_state::rules::access::Resource;
 use hostd_state::{Command, State};
 use uuid::Uuid;
 

@@ -5,10 +5,10 @@ use api::access::Action;
 use api::ids::{TaskId, VmId};
 use api::names::Name;
 use api::snapshots::{Snapshot, SnapshotExpiry, SnapshotRevert, SnapshotUpdate};
-use hostd_state::edits::Edit;
 use hostd_state::jobs::schedules::ScheduleChange;
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Feature, Meta, State};
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::edits::Edit;
+use hostd_state::{Command, Meta, State};
 use tokio::time::Instant;
 
 use super::vms::{act, authorize, snapshot_name, target};
@@ -84,8 +84,7 @@ pub(super) async fn vm_snapshot_restore_preview(call: Call) -> Result<Reply, Api
 fn revert(call: &Call, spec: SnapshotRevert) -> Result<Command, ApiError> {
     let (name, vm, task) = (snapshot_name(call)?, target(call)?.0, TaskId::mint());
     let allowed = authorize(call, Action::VmConfigure, call.admission.resource);
-    let (is_supported, _) = call.look(|state| state.has(Feature::WholeSnapshots))?;
-    if spec == SnapshotRevert::default() && (allowed.is_err() || !is_supported) {
+    if spec == SnapshotRevert::default() && allowed.is_err() {
         return Ok(command(vm, SnapshotAct::Revert, name));
     }
     let change = Box::new(Edit::SnapshotRevert {

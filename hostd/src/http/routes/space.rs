@@ -4,7 +4,8 @@ use api::ApiError;
 use api::ids::{HostId, PoolId, VmId};
 use api::space::OvercommitSet;
 use hostd_state::Command;
-use hostd_state::space::{Storage, StorageChange};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::space::Storage;
 
 use crate::http::call::{Call, Reply};
 

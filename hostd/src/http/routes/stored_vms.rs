@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use api::ids::{PoolId, VmId};
-use api::stored_vms::{StoredVms, VmRegisterRequest, VmRegistered};
+use api::stored_vms::{StoredVms, VmRegister, VmRegistered};
 use api::vms::DEVICES_MAX;
 use api::{ApiError, ErrorCode};
-use hostd_state::backups::{Definition, Registration};
+use hostd_state::jobs::backups::{Definition, Registration};
 use hostd_state::{Command, Fault, Meta, State};
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ pub(super) async fn pool_vm_list(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn pool_vm_register(call: Call) -> Result<Reply, ApiError> {
-    let (id, mut request): (VmId, VmRegisterRequest) = (call.id("id")?, call.body()?);
+    let (id, mut request): (VmId, VmRegister) = (call.id("id")?, call.body()?);
     super::time_zones::resolve_update(&mut request.settings)?;
     let (pool, mut stored) = read(&call, &mut Vec::new()).await?;
     stored.retain(|it| it.contents.vm == id);

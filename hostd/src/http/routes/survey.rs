@@ -3,7 +3,7 @@
 use api::ApiError;
 use api::survey::{FindingSelect, SurveyStart};
 use hostd_state::State;
-use hostd_state::survey::SurveyChange;
+use hostd_state::jobs::survey::SurveyChange;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;

@@ -8,16 +8,16 @@ use api::endpoints::WAIT_SECONDS_MAX;
 use api::ids::TaskId;
 use api::projects::ObjectKind;
 use api::tasks::{Task, TaskKind, TaskPhase};
-use hostd_state::access::Resource;
-use hostd_state::backups::BackupChange;
-use hostd_state::tasks::cancel;
-use hostd_state::{Command, Feature, State};
+use hostd_state::jobs::tasks;
+use hostd_state::rules::access::Resource;
+use hostd_state::transitions::tasks::kind_of;
+use hostd_state::{Command, State};
 
 use crate::auth::policy::{authorize, rights};
 use crate::http::call::{Call, Reply};
 use crate::http::error::not_found;
 use crate::http::listing::RECENT;
-use crate::http::visibility::{is_recovery_run, sees_task, task_project};
+use crate::http::visibility::{sees_task, task_project};
 
 pub(super) async fn task_list(call: Call) -> Result<Reply, ApiError> {
     let selected = call.admission.selected;
@@ -46,7 +46,7 @@ pub(super) async fn task_get(call: Call) -> Result<Reply, ApiError> {
     }
     let (found, revision) = call.look(|state| {
         find(&call, state, id).map(|task| Task {
-            may_cancel: cancel::is_offered(state, task) && may_cancel(&call, state, task).is_ok(),
+            may_cancel: tasks::is_offered(state, task) && may_cancel(&call, state, task).is_ok(),
             ..view(&call, state, task)
         })
     })?;
@@ -61,13 +61,7 @@ pub(super) async fn task_cancel(mut call: Call) -> Result<Reply, ApiError> {
         let found = found.ok_or_else(|| not_found("task", task))?;
         may_cancel(&call, state, found).map(|()| found.project)
     })?;
-    let command = match call.look(|it| it.has(Feature::Jobs))?.0 {
-        true => Command::TaskCancel { task },
-        // Older hosts cancel only backup tasks, and refuse the others.
-        false => Command::Backup {
-            change: Box::new(BackupChange::Cancel { task }),
-        },
-    };
+    let command = Command::TaskCancel { task };
     let (revision, _) = call.propose(&task.to_string(), command).await?;
     let now = call.now("task", |state| Some(view(&call, state, state.task(task)?)))?;
     Reply::json(&now, revision)
@@ -85,11 +79,7 @@ fn view(call: &Call, state: &State, task: &Task) -> Task {
 
 fn may_cancel(call: &Call, state: &State, task: &Task) -> Result<(), ApiError> {
     let is_vm = state.object(ObjectKind::Vm, task.object).is_some();
-    let actions: &[Action] = match is_recovery_run(task) {
-        true => &[Action::ClusterAdmin],
-        false => cancel::required_actions(task.kind),
-    };
-    for action in actions {
+    for action in tasks::required_actions(kind_of(task)) {
         let resource = match action {
             Action::VmMigrate | Action::VmDelete if is_vm => {
                 Resource::Object(ObjectKind::Vm, task.object)

@@ -6,10 +6,11 @@ use api::ids::{ImageId, TaskId, TemplateId, VmId, VolumeId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 use api::templates::{
-    DEPLOY_COUNT_MAX, Template, TemplateCreateRequest, TemplateDeployRequest, TemplateDeployed,
+    DEPLOY_COUNT_MAX, Template, TemplateCreate, TemplateDeploy, TemplateDeployed,
 };
 use api::vms::{DEVICES_MAX, DISKS_MAX, VmMade};
-use hostd_state::templates::{DeployedIds, TemplateChange, TemplateRecord};
+use hostd_state::records::templates::TemplateRecord;
+use hostd_state::transitions::templates::{DeployedIds, TemplateChange};
 use hostd_state::{Command, State, VmRecord};
 use uuid::Uuid;
 
@@ -53,7 +54,7 @@ pub(super) async fn template_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn template_create(call: Call) -> Result<Reply, ApiError> {
-    let mut spec: Box<TemplateCreateRequest> = call.body()?;
+    let mut spec: Box<TemplateCreate> = call.body()?;
     super::time_zones::resolve_update(&mut spec.settings)?;
     let name = spec.name.to_string();
     let change = TemplateChange::Create {
@@ -97,7 +98,7 @@ pub(super) async fn template_delete(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn template_deploy(call: Call) -> Result<Reply, ApiError> {
-    let mut spec: Box<TemplateDeployRequest> = call.body()?;
+    let mut spec: Box<TemplateDeploy> = call.body()?;
     user_data::check(spec.cloud_init.as_ref()).await?;
     name_windows_zone(&mut spec)?;
     super::time_zones::resolve_update(&mut spec.settings)?;
@@ -148,7 +149,7 @@ pub(super) async fn template_deploy(call: Call) -> Result<Reply, ApiError> {
 
 /// Gives Windows the zone in which the VM's clock starts. The command holds the result, so the
 /// table of zones can change between versions.
-fn name_windows_zone(spec: &mut TemplateDeployRequest) -> Result<(), ApiError> {
+fn name_windows_zone(spec: &mut TemplateDeploy) -> Result<(), ApiError> {
     let windows = spec.windows.as_mut().filter(|it| it.time_zone_id.is_none());
     let (Some(windows), Some(zone)) = (windows, &spec.settings.time_zone) else {
         return Ok(());
@@ -165,7 +166,7 @@ fn name_windows_zone(spec: &mut TemplateDeployRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn deployed(state: &State, vm: &VmRecord, spec: &TemplateDeployRequest, revision: u64) -> VmMade {
+fn deployed(state: &State, vm: &VmRecord, spec: &TemplateDeploy, revision: u64) -> VmMade {
     let volumes = || vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
     let is_copied = spec.cloning.is_none() && volumes().any(|it| it.cloning.is_full());
     let warning = "the pool does not support linked clones, so the disks are full copies";
@@ -199,7 +200,7 @@ async fn set_cloud_init(call: Call, config: Option<CloudInit>) -> Result<Reply, 
 pub(super) async fn vm_guestinfo_update(call: Call) -> Result<Reply, ApiError> {
     let (vm, object) = vms::target(&call)?;
     let update = call.body()?;
-    let change = Box::new(hostd_state::edits::Edit::Guestinfo { vm, update });
+    let change = Box::new(hostd_state::transitions::edits::Edit::Guestinfo { vm, update });
     let (revision, _) = call.propose(&object, Command::Edit { change }).await?;
     Reply::json(&vms::now(&call, vm)?, revision)
 }

@@ -2,9 +2,9 @@
 //! VM's clock, and its rules for a schedule.
 
 use api::units::Millis;
-use api::vms::VmPatch;
+use api::vms::VmUpdate;
 use api::{ApiError, ErrorCode};
-use hostd_state::backups::ZoneRules;
+use hostd_state::records::backups::ZoneRules;
 use hostd_vms::rtc::{UnknownTimeZone, offset_of_zone, rules_of_zone};
 
 /// Takes `zone` out of a request. Returns its offset, or else the request's own `offset`.
@@ -35,7 +35,7 @@ fn unknown(error: UnknownTimeZone) -> ApiError {
     ApiError::new(ErrorCode::Invalid, error.to_string(), hint)
 }
 
-pub(super) fn resolve_update(update: &mut VmPatch) -> Result<(), ApiError> {
+pub(super) fn resolve_update(update: &mut VmUpdate) -> Result<(), ApiError> {
     update.rtc_offset_seconds = resolve(&mut update.time_zone, update.rtc_offset_seconds)?;
     Ok(())
 }

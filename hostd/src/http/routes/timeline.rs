@@ -12,7 +12,7 @@ use api::projects::ObjectKind;
 use api::units::Millis;
 use api::users::AuditRecord;
 use hostd_state::State;
-use hostd_state::access::Resource;
+use hostd_state::rules::access::Resource;
 
 use self::names::Names;
 use crate::http::call::{Call, Reply};
@@ -112,7 +112,7 @@ fn is_in_own_project(call: &Call, state: &State, subject: &HistorySubject) -> bo
 }
 
 fn is_action(record: &AuditRecord) -> bool {
-    hostd_state::audit::is_change(record) && !OMITTED.contains(&record.action.as_str())
+    hostd_state::records::audit::is_change(record) && !OMITTED.contains(&record.action.as_str())
 }
 
 /// A record's `object` can name guest files and accounts, so it is given only for administrators.

@@ -7,10 +7,10 @@ use api::ids::TokenId;
 use api::units::Millis;
 use api::users::{Token, TokenCreate, TokenCreated, TokenKind, TokenUpdate};
 use api::{ApiError, ErrorCode};
-use hostd_state::access::Resource;
-use hostd_state::refused::code_name;
-use hostd_state::tokens::TokenChange;
-use hostd_state::users::TokenRecord;
+use hostd_state::records::refused::code_name;
+use hostd_state::records::users::TokenRecord;
+use hostd_state::rules::access::Resource;
+use hostd_state::transitions::tokens::TokenChange;
 use hostd_state::{Command, State};
 
 use super::setup::{after, fresh_secret};
@@ -165,12 +165,6 @@ pub(super) async fn token_create(call: Call) -> Result<Reply, ApiError> {
             format!("a token must be valid for 1 to {TOKEN_DAYS_MAX} days"),
             "choose a lifetime within this range",
         ));
-    }
-    // Below level 4, the state machine does not learn the acting token and cannot check this.
-    let (allowance, _) = call
-        .look(|state| Some(state.check_token_allowance(state.token(*own)?, call.context.now())))?;
-    if let Some(Err(refused)) = allowance {
-        return refuse(&call, &object, refused.into()).await;
     }
     let (secret, hash) = fresh_secret()?;
     let lifetime = Duration::from_secs(u64::from(days) * 86_400);

@@ -7,8 +7,8 @@ use api::sign_in::{RecoveryCodes, TotpConfirm, TotpDisable, TotpEnroll};
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::totp::{TotpChange, TotpProof, wrong_code};
-use hostd_state::users::UserRecord;
+use hostd_state::records::users::UserRecord;
+use hostd_state::transitions::totp::{TotpChange, TotpProof, wrong_code};
 
 use super::accounts::{confirm_password, signed_in, target};
 use crate::auth::totp;

@@ -4,7 +4,7 @@ use api::names::Ref;
 use api::ups::{Ups, UpsSpec};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
-use hostd_state::shutdown::UpsChange;
+use hostd_state::jobs::shutdown::ups::UpsChange;
 use hostd_sys::report;
 
 use super::monitoring::monitor;

@@ -4,15 +4,15 @@ use api::ApiError;
 use api::endpoints::Accepted;
 use api::ids::ProjectId;
 use api::verification::{Verification, VerificationRequest, VerificationStatus};
-use hostd_state::verification::VerificationChange;
-use hostd_state::{Feature, State};
+use hostd_state::State;
+use hostd_state::jobs::verification::VerificationChange;
 
 use crate::http::call::{Call, Reply, task_of};
 use crate::http::error::not_found;
 
 pub(super) async fn verification_get(call: Call) -> Result<Reply, ApiError> {
     let (status, revision) = call.look(|state| VerificationStatus {
-        available: state.has(Feature::Jobs),
+        available: !state.is_below_floor(),
         last: last(state),
     })?;
     Reply::json(&status, revision)

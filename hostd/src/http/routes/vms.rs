@@ -5,22 +5,21 @@ use api::ids::{TaskId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::pci::{NoPciAddress, PciSpec};
 use api::projects::ObjectKind;
-use api::snapshots::SnapshotRequest;
+use api::snapshots::SnapshotCreate;
 use api::units::Millis;
 use api::vms::{
-    BootSpec, DiskBusSet, DiskUpdate, MEMORY_MIN, MemorySet, MemoryTarget, NicChange, NicModelSet,
-    SettingDescription, VcpusSet, Vm, VmApplied, VmApplyRequest, VmCloneRequest, VmDefinition,
-    VmMade, VmPatch, VmRenewed,
+    BootSpec, DiskUpdate, MEMORY_MIN, MemorySet, MemoryTarget, NicUpdate, SettingDescription,
+    VcpusSet, Vm, VmApplied, VmApply, VmClone, VmCreate, VmMade, VmRenewed, VmUpdate,
 };
 use api::{ApiError, ErrorCode};
-use hostd_state::access::Resource;
-use hostd_state::edits::Edit;
 use hostd_state::jobs::schedules::ScheduleChange;
 use hostd_state::records::Problem;
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::records::vms::snapshots::written;
+use hostd_state::rules::access::Resource;
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::vms::apply;
 use hostd_state::transitions::vms::apply::pending::PendingChange;
-use hostd_state::vms::apply;
-use hostd_state::vms::plug::VmChange;
-use hostd_state::vms::snapshots::{SnapshotAct, written};
 use hostd_state::{Command, Meta, Outcome, State, VmRecord};
 use tokio::time::Instant;
 
@@ -30,7 +29,6 @@ use crate::boot::vm_upgrades;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
-use crate::http::released_clients::{keep_buses, keep_models};
 use crate::http::{body, transient};
 
 /// How long a guest may take by default to power off before its process is ended.
@@ -87,7 +85,7 @@ pub(super) async fn vm_setting_list(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_create(call: Call) -> Result<Reply, ApiError> {
-    let mut spec: VmDefinition = call.body()?;
+    let mut spec: VmCreate = call.body()?;
     crate::inputs::user_data::check(spec.cloud_init.as_deref()).await?;
     // Decided here, so that what is agreed on says it.
     let by_firmware = matches!(spec.boot, BootSpec::Firmware { .. });
@@ -109,7 +107,7 @@ pub(super) async fn vm_create(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_update(call: Call) -> Result<Reply, ApiError> {
     let (vm, object) = target(&call)?;
-    let update = patch(&call, vm)?;
+    let update = patch(&call)?;
     let macs = random_macs(update.nics.as_ref().map_or(0, Vec::len))?;
     let (revision, _) = call
         .propose(&object, Command::VmUpdate { vm, update, macs })
@@ -117,47 +115,25 @@ pub(super) async fn vm_update(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&now(&call, vm)?, revision)
 }
 
-fn patch(call: &Call, vm: VmId) -> Result<VmPatch, ApiError> {
-    let mut update: VmPatch = call.body()?;
+fn patch(call: &Call) -> Result<VmUpdate, ApiError> {
+    let mut update: VmUpdate = call.body()?;
     update.clear.extend(body::cleared_settings(&call.json));
     time_zones::resolve_update(&mut update)?;
-    let disks = update.disks.iter_mut().flatten();
-    keep_buses(call, vm, disks.map(|it| (&it.volume, it.bus.as_mut())))?;
-    let nics = update.nics.iter_mut().flatten();
-    keep_models(
-        call,
-        vm,
-        nics.map(|it| (it.mac.as_deref(), it.model.as_mut())),
-    )?;
     Ok(update)
 }
 
-/// The MAC address and the body of a request that changes a NIC's model.
-fn model_change(call: &Call) -> Result<(String, NicModelSet), ApiError> {
-    let (mac, mut to): (&str, NicModelSet) = (call.param("mac"), call.body()?);
-    keep_models(call, target(call)?.0, [(Some(mac), Some(&mut to.model))])?;
-    Ok((mac.to_owned(), to))
-}
-
-/// The volume and the body of a request that changes a disk's bus.
-fn bus_change(call: &Call) -> Result<(Ref, DiskBusSet), ApiError> {
-    let (volume, mut to): (Ref, DiskBusSet) = (call.reference("volume")?, call.body()?);
-    keep_buses(call, target(call)?.0, [(&volume, Some(&mut to.bus))])?;
-    Ok((volume, to))
-}
-
 pub(super) async fn vm_pending_update(call: Call) -> Result<Reply, ApiError> {
-    let update = patch(&call, target(&call)?.0)?;
+    let update = patch(&call)?;
     change_pending(call, PendingChange::Settings(Box::new(update))).await
 }
 
 pub(super) async fn vm_pending_disk_set(call: Call) -> Result<Reply, ApiError> {
-    let (volume, to) = bus_change(&call)?;
+    let (volume, to) = (call.reference("volume")?, call.body()?);
     change_pending(call, PendingChange::Disk { volume, to }).await
 }
 
 pub(super) async fn vm_pending_nic_set(call: Call) -> Result<Reply, ApiError> {
-    let (mac, to) = model_change(&call)?;
+    let (mac, to) = (call.param("mac").to_owned(), call.body()?);
     change_pending(call, PendingChange::Nic { mac, to }).await
 }
 
@@ -174,20 +150,12 @@ async fn change_pending(call: Call, change: PendingChange) -> Result<Reply, ApiE
 
 pub(super) async fn vm_apply(call: Call) -> Result<Reply, ApiError> {
     let (vm, object) = target(&call)?;
-    let mut spec: VmApplyRequest = call.body()?;
+    let mut spec: VmApply = call.body()?;
     crate::inputs::user_data::check(spec.cloud_init.as_ref()).await?;
     time_zones::resolve_update(&mut spec.settings)?;
     if let Some(next) = &mut spec.next_start {
         time_zones::resolve_update(&mut next.settings)?;
     }
-    let disks = spec.disks.iter_mut().flatten();
-    keep_buses(&call, vm, disks.map(|it| (&it.volume, it.bus.as_mut())))?;
-    let nics = spec.nics.iter_mut().flatten();
-    keep_models(
-        &call,
-        vm,
-        nics.map(|it| (it.mac.as_deref(), it.model.as_mut())),
-    )?;
     if spec.delete_detached_volumes {
         authorize_volumes(&call)?;
     }
@@ -249,7 +217,7 @@ pub(super) async fn vm_medium_set(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_clone(call: Call) -> Result<Reply, ApiError> {
-    let spec: VmCloneRequest = call.body()?;
+    let spec: VmClone = call.body()?;
     let reference = call.reference("vm")?;
     let found = call.look(|state| {
         let vm = state.vm_ref(&reference)?;
@@ -367,7 +335,10 @@ pub(super) async fn vm_delete(call: Call) -> Result<Reply, ApiError> {
         |id, task| match with_volumes {
             false => Command::VmDelete { vm: VmId(id), task },
             true => Command::Storage {
-                change: hostd_state::space::StorageChange::DeleteVm { vm: VmId(id), task },
+                change: hostd_state::apply::command::storage::StorageChange::DeleteVm {
+                    vm: VmId(id),
+                    task,
+                },
             },
         },
     )
@@ -433,12 +404,12 @@ pub(super) async fn vm_disk_update(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_disk_bus_set(call: Call) -> Result<Reply, ApiError> {
-    let (volume, to) = bus_change(&call)?;
+    let (volume, to) = (call.reference("volume")?, call.body()?);
     plug(call, VmChange::SetBus { volume, to }).await
 }
 
 pub(super) async fn vm_nic_model_set(call: Call) -> Result<Reply, ApiError> {
-    let (mac, to) = model_change(&call)?;
+    let (mac, to) = (call.param("mac").to_owned(), call.body()?);
     plug(call, VmChange::SetModel { mac, to }).await
 }
 
@@ -450,17 +421,11 @@ pub(super) async fn vm_nic_add(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn vm_nic_update(call: Call) -> Result<Reply, ApiError> {
     let mac = call.param("mac").to_owned();
-    let mut to: NicChange = call.body()?;
-    let change = match (to.limits.take(), to == NicChange::default()) {
-        (None, true) => return Err(bad_request("the request has no setting to change")),
-        // Hosts before 0.6.0 know only this command.
-        (Some(limits), true) => VmChange::LimitNic { mac, limits },
-        (limits, false) => {
-            to.limits = limits;
-            VmChange::UpdateNic { mac, to }
-        }
-    };
-    plug(call, change).await
+    let to: NicUpdate = call.body()?;
+    if to == NicUpdate::default() {
+        return Err(bad_request("the request has no setting to change"));
+    }
+    plug(call, VmChange::UpdateNic { mac, to }).await
 }
 
 pub(super) async fn vm_nic_network_set(call: Call) -> Result<Reply, ApiError> {
@@ -506,38 +471,11 @@ async fn plug(call: Call, change: VmChange) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_snapshot_take(call: Call) -> Result<Reply, ApiError> {
-    let request: SnapshotRequest = call.body()?;
-    let (vm, _) = target(&call)?;
-    let check = crate::monitoring::outdated_vmm::check_snapshot;
-    let (checked, _) = call.look(|state| state.vm(vm).map(|vm| check(state, vm)))?;
-    checked.transpose()?;
-    if request.expire_seconds > 0 {
-        let spec = request;
-        return act(call, |vm, task| {
-            ScheduleChange::Take { vm, task, spec }.into()
-        })
-        .await;
-    }
-    if !request.description.is_empty() {
-        let command = |vm, task| Command::Edit {
-            change: Box::new(Edit::SnapshotTake {
-                vm,
-                task,
-                spec: request.without_expiry(),
-            }),
-        };
-        return act(call, command).await;
-    }
-    let command = |vm, task| Command::VmSnapshot {
-        vm,
-        task,
-        act: SnapshotAct::Take,
-        name: request.name,
-        memory: request.memory,
-        // A snapshot with memory never freezes.
-        skip_freeze: request.quiesce == Some(false) && !request.memory,
-    };
-    act(call, command).await
+    let spec: SnapshotCreate = call.body()?;
+    act(call, |vm, task| {
+        ScheduleChange::Take { vm, task, spec }.into()
+    })
+    .await
 }
 
 /// They have no ids.

@@ -5,13 +5,12 @@ use api::access::Action;
 use api::ids::{TaskId, VolumeId};
 use api::projects::ObjectKind;
 use api::volumes::{VolumeCreate, VolumeMove, VolumeUpdate};
-use hostd_state::access::Resource;
-use hostd_state::{Command, Feature, Meta, State};
+use hostd_state::rules::access::Resource;
+use hostd_state::{Command, Meta, State};
 use tokio::time::Instant;
 
 use super::vms::authorize;
 use crate::http::call::{Call, Reply};
-use crate::http::error::not_found;
 use crate::http::{body, transient};
 
 pub(super) async fn volume_list(call: Call) -> Result<Reply, ApiError> {
@@ -27,11 +26,7 @@ pub(super) async fn volume_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn volume_create(call: Call) -> Result<Reply, ApiError> {
-    let mut spec: VolumeCreate = call.body()?;
-    // Older hosts cannot read the field. The volume then counts as independent.
-    let (level, _) = call.look(State::level)?;
-    spec.for_vm
-        .take_if(|_| level < Feature::VolumeOwners.level());
+    let spec: VolumeCreate = call.body()?;
     let name = spec.name.to_string();
     let command = Command::VolumeCreate {
         volume: VolumeId::mint(),
@@ -49,7 +44,7 @@ pub(super) async fn volume_update(call: Call) -> Result<Reply, ApiError> {
     let (volume, object) = call.target("volume", |state, reference| {
         state.volume_ref(reference).map(|v| v.id.0)
     })?;
-    let mut update: VolumeUpdate = call.body()?;
+    let update: VolumeUpdate = call.body()?;
     if update.size.0 == 0 && body::has_field(&call.json, "size") {
         let hint = "omit `size` to keep the volume's size";
         return Err(ApiError::new(
@@ -57,11 +52,6 @@ pub(super) async fn volume_update(call: Call) -> Result<Reply, ApiError> {
             "a volume cannot have size 0",
             hint,
         ));
-    }
-    if update.size.0 == 0 && update.name.is_none() {
-        // Hosts below level 4 cannot read a command that has neither.
-        let (size, _) = call.look(|state| Some(state.volume(VolumeId(volume))?.size))?;
-        update.size = size.ok_or_else(|| not_found("volume", &object))?;
     }
     let command = Command::VolumeGrow {
         volume: VolumeId(volume),

@@ -5,7 +5,7 @@ use api::names::{Name, Ref};
 use api::users::Secret;
 use api::webhooks::{AlertWebhook, DEFAULT_WEBHOOK, WebhookFormat, WebhookSpec};
 use api::{ApiError, ErrorCode};
-use hostd_state::web::WebSetting;
+use hostd_state::transitions::settings::WebSetting;
 use hostd_state::{Command, State};
 
 use super::monitoring::monitor;
@@ -55,19 +55,9 @@ pub(super) async fn alert_webhook_set(call: Call) -> Result<Reply, ApiError> {
     let spec: WebhookSpec = call.body()?;
     let name = name(&call)?;
     validate(&spec)?;
-    let setting = match (spec.format, spec.secret.clone()) {
-        // Hosts of every version accept this form.
-        (WebhookFormat::Json, Some(secret)) if name.key() == DEFAULT_WEBHOOK => {
-            WebSetting::Webhook(Some(WebhookSet {
-                url: spec.url.clone(),
-                secret,
-                ca_certificate: spec.ca_certificate.clone(),
-            }))
-        }
-        _ => WebSetting::NamedWebhook {
-            name: name.clone(),
-            spec: Some(spec.clone()),
-        },
+    let setting = WebSetting::NamedWebhook {
+        name: name.clone(),
+        spec: Some(spec.clone()),
     };
     let command = Command::WebSet { setting };
     let (revision, _) = call.propose(name.as_str(), command).await?;

@@ -15,7 +15,8 @@ use api::import_checks::{
 };
 use api::units::Millis;
 use hostd_state::State;
-use hostd_state::imports::{SNAPSHOT_PREFIX, SourceRecord};
+use hostd_state::jobs::imports::SNAPSHOT_PREFIX;
+use hostd_state::records::imports::SourceRecord;
 use hostd_vsphere::{Datastore, Entity, Snapshot, Vm, running_siblings};
 use tokio::time::Instant;
 

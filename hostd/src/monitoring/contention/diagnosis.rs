@@ -7,8 +7,8 @@ use api::contention::{Bottleneck, BusyNeighbour, Diagnosis};
 use api::ids::VmId;
 use api::projects::ObjectKind;
 use api::units::Millis;
-use hostd_state::access::Resource;
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
+use hostd_state::rules::access::Resource;
 use hostd_state::{State, VmRecord};
 use uuid::Uuid;
 

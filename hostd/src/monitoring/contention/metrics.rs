@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU64;
 
 use api::ids::VmId;
 use hostd_state::State;
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;

@@ -5,7 +5,7 @@ use std::fs;
 
 use api::ids::VmId;
 use api::vms::VmPhase;
-use hostd_state::balancing::VmCounters;
+use hostd_state::rules::balancing::VmCounters;
 use hostd_state::{State, VmRecord};
 use hostd_sys::tasks::spawn_blocking;
 use hostd_sys::{lock, text};
@@ -246,7 +246,7 @@ impl DeviceReading {
 #[cfg(test)]
 mod tests {
     use api::ids::{HostId, VolumeId};
-    use hostd_state::space::Storage;
+    use hostd_state::records::space::Storage;
 
     use super::super::latency_ms;
     use super::*;

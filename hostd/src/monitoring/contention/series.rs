@@ -12,8 +12,8 @@ use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::future::join_all;
 use hostd_state::State;
-use hostd_state::access::Resource;
-use hostd_state::space::Storage;
+use hostd_state::records::space::Storage;
+use hostd_state::rules::access::Resource;
 use hostd_sys::lock;
 use uuid::Uuid;
 

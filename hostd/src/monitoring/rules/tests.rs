@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use api::ids::{HostId, TaskId};
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta, VmReport};
 use serde_json::{Value, from_value, json};
 

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use api::client::connector::{Connector, Stream};
-use api::syslog::{SyslogFraming, SyslogRequest, SyslogTransport};
+use api::syslog::{SyslogFraming, SyslogSettings, SyslogTransport};
 use futures_util::FutureExt as _;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -46,7 +46,7 @@ pub(crate) struct Destination {
 }
 
 impl Destination {
-    pub(crate) fn parse(settings: &SyslogRequest) -> Result<Self, SyslogError> {
+    pub(crate) fn parse(settings: &SyslogSettings) -> Result<Self, SyslogError> {
         let server = ServerName::try_from(settings.server.clone());
         let tls = match (settings.transport, settings.ca_certificate.as_deref()) {
             (SyslogTransport::Tls, ca) => Some(connector(ca).map_err(|_| SyslogError::Authority)?),
@@ -58,7 +58,7 @@ impl Destination {
         }
         Ok(Self {
             server: server.map_err(|_| SyslogError::Server)?,
-            port: settings.settings().effective_port(),
+            port: settings.effective_port(),
             framing: settings.framing.unwrap_or_default(),
             transport: settings.transport,
             tls,

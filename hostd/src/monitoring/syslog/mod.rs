@@ -11,7 +11,7 @@ mod message;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::syslog::{Syslog, SyslogContent, SyslogHost, SyslogRequest};
+use api::syslog::{Syslog, SyslogContent, SyslogHost, SyslogSettings};
 use api::units::Millis;
 use futures_util::future::join_all;
 use hostd_state::{Command, Meta};
@@ -94,7 +94,7 @@ impl Monitor {
             };
             let settings = forwarding.settings.as_ref();
             let syslog = Syslog {
-                settings: settings.map(SyslogRequest::settings),
+                settings: settings.cloned(),
                 framing: settings.and_then(|it| it.framing).unwrap_or_default(),
                 audit_pending: pending as u64,
                 audit_dropped: forwarding.audit_dropped,
@@ -125,14 +125,14 @@ impl Monitor {
         syslog
     }
 
-    fn syslog_settings(&self) -> Option<SyslogRequest> {
+    fn syslog_settings(&self) -> Option<SyslogSettings> {
         self.cluster.read(|state| state.syslog().settings.clone())
     }
 }
 
 impl Forwarder<'_> {
     /// Returns when the settings have changed.
-    async fn run(&mut self, settings: &SyslogRequest) {
+    async fn run(&mut self, settings: &SyslogSettings) {
         let monitor = self.monitor;
         let is_current = || monitor.syslog_settings().as_ref() == Some(settings);
         let mut pause = INTERVAL;
@@ -168,7 +168,7 @@ impl Forwarder<'_> {
         (self.connection, self.in_flight) = (None, None);
     }
 
-    async fn round(&mut self, settings: &SyslogRequest) -> Result<(), SyslogError> {
+    async fn round(&mut self, settings: &SyslogSettings) -> Result<(), SyslogError> {
         self.confirm().await?;
         let (messages, end) = self.next_batch(settings);
         let connection = match self.connection.take() {
@@ -207,7 +207,7 @@ impl Forwarder<'_> {
     }
 
     /// The next messages, and the position after them.
-    fn next_batch(&mut self, settings: &SyslogRequest) -> (Vec<String>, Position) {
+    fn next_batch(&mut self, settings: &SyslogSettings) -> (Vec<String>, Position) {
         let Monitor { cluster, host, .. } = self.monitor;
         let name = cluster.read(|state| Some(state.host(*host)?.name.to_string()));
         let name = name.unwrap_or_else(|| host.to_string());

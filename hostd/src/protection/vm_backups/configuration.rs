@@ -10,7 +10,8 @@ use api::configuration_backups::{ConfigurationBackupSet, StoredConfiguration};
 use api::ids::{HostId, TaskId};
 use api::units::Millis;
 use hostd_backup::{BackupRequest, Error, SnapshotId, SnapshotInfo};
-use hostd_state::backups::{Access, BackupChange, JobResult};
+use hostd_state::jobs::backups::{BackupChange, JobResult};
+use hostd_state::records::backups::Access;
 use hostd_state::{Fault, State};
 use tracing::warn;
 

@@ -13,7 +13,8 @@ use hostd_backup::{
     BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId,
 };
 use hostd_state::Fault;
-use hostd_state::backups::{JobResult, Seeds, Stored};
+use hostd_state::jobs::backups::{JobResult, Seeds};
+use hostd_state::records::backups::Stored;
 
 use super::manifest::{self, Manifest};
 use super::session::Session;

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
 use hostd_state::Fault;
-use hostd_state::backups::PackedFirmware;
+use hostd_state::records::backups::PackedFirmware;
 use hostd_sys::fault;
 
 use super::manifest::SMALL_FILE_LEN_MAX;

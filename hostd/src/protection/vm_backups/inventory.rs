@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use api::ids::BackupTargetId;
 use hostd_backup::SnapshotId;
-use hostd_state::backups::inventory::{BackupSighting, Mark};
-use hostd_state::backups::{BackupChange, Job, Work};
-use hostd_state::{Fault, Feature};
+use hostd_state::Fault;
+use hostd_state::jobs::backups::BackupChange;
+use hostd_state::jobs::backups::inventory::BackupSighting;
+use hostd_state::records::backups::Mark;
+use hostd_state::records::backups::{Job, Work};
 use tracing::warn;
 
 use super::session::Session;
@@ -28,9 +30,6 @@ impl Backups {
         loop {
             pacer.next().await;
             workers.reap();
-            if !self.cluster.read(|it| it.has(Feature::BackupInventory)) {
-                continue;
-            }
             let mut due = BTreeSet::new();
             self.cluster.read(|state| {
                 let pending = state.backups().filter(|it| state.is_protection_pending(it));

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::{BackupId, BackupTargetId, TaskId};
 use hostd_backup::{Error, Progress, Repository, SnapshotId, SnapshotInfo};
-use hostd_state::backups::inventory::Mark;
-use hostd_state::backups::{FoundBackup, Job, JobReport, JobResult, Notes, Work};
-use hostd_state::{Fault, Feature};
-use hostd_sys::fault;
+use hostd_state::Fault;
+use hostd_state::jobs::backups::{FoundBackup, JobReport, JobResult};
+use hostd_state::records::backups::Mark;
+use hostd_state::records::backups::{Job, Notes, Work};
 use tracing::{info, warn};
 
 use super::manifest::{self, MANIFEST_FILE, Manifest, SMALL_FILE_LEN_MAX};
@@ -47,11 +47,7 @@ impl Backups {
         let mut missing: Vec<_> = unseen.into_values().collect();
         let (mut found, mut ids) = (Vec::new(), BTreeSet::new());
         let level = self.cluster.read(|state| state.level());
-        // Older hosts would restore an encrypted disk as a plain one.
-        let can_encrypt = level >= Feature::Encryption.level();
         for (snapshot, manifest) in session.run(reading).await? {
-            let manifest = manifest
-                .filter(|it| can_encrypt || !it.contents.disks.iter().any(|disk| disk.encrypted));
             let Some(manifest) = manifest else {
                 ignored += 1;
                 continue;
@@ -99,13 +95,11 @@ impl Backups {
                 .await?;
         }
         self.note(job.task, job.target, session, None).await;
-        if level >= Feature::BackupInventory.level() {
-            self.cluster.read(|state| {
-                missing.retain(|id| state.backup(*id).is_some_and(|it| it.may_be_dropped()));
-            });
-            let incomplete = (session.run(|it, progress| it.incomplete_ids(progress))).await?;
-            self.take_inventory(job.target, session, incomplete).await?;
-        }
+        self.cluster.read(|state| {
+            missing.retain(|id| state.backup(*id).is_some_and(|it| it.may_be_dropped()));
+        });
+        let incomplete = (session.run(|it, progress| it.incomplete_ids(progress))).await?;
+        self.take_inventory(job.target, session, incomplete).await?;
         Ok(JobResult::Scanned {
             repository: session.repository_id(),
             missing,
@@ -164,10 +158,6 @@ impl Backups {
         }
         if spared.is_empty() {
             return Ok(JobResult::Done);
-        }
-        if !self.cluster.read(|it| it.has(Feature::BackupInventory)) {
-            let cause = "another cluster has protected the backup";
-            return Err(fault("in_use", cause, "remove the protection there"));
         }
         Ok(JobResult::Spared(spared))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::ids::BackupId;
 use api::vms::MachineType;
-use hostd_state::backups::Contents;
+use hostd_state::records::backups::Contents;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -27,11 +27,11 @@ pub(super) struct Manifest {
     pub(super) backup: BackupId,
     pub(super) notes: String,
     pub(super) contents: Contents,
-    /// In a stored manifest, overrides the machine type in `contents`.
+    /// In manifests of 0.5.0 and 0.6.0, overrides the machine type in `contents`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<MachineType>,
-    /// In a stored manifest, the settings that 0.5.0 does not know, by their JSON pointers in
-    /// `contents.config`. They override `machine` too.
+    /// In a stored manifest, the settings that the writer's previous release does not know, by
+    /// their JSON pointers in `contents.config`. They override `machine` too.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     newer: BTreeMap<String, Value>,
 }
@@ -48,14 +48,10 @@ impl Manifest {
         }
     }
 
-    /// Earlier releases reject a setting or machine type that they do not know, but ignore an
-    /// unknown field of the manifest. 0.4.0 gets `q35-lqx-2`, which has the same devices at the
-    /// same addresses.
+    /// The previous release rejects a setting or machine type that it does not know, but skips such
+    /// a value in `newer`.
     pub(super) fn into_stored(mut self) -> Self {
         self.newer = self.contents.take_newer();
-        if self.contents.config.machine == Some(MachineType::Q35Lqx3) {
-            self.machine = self.contents.config.machine.replace(MachineType::Q35Lqx2);
-        }
         self
     }
 
@@ -88,6 +84,8 @@ pub(super) fn too_large(name: &str) -> hostd_backup::Error {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Backups outlive versions: this text must stay readable.
@@ -98,39 +96,51 @@ mod tests {
         "disks":[{"volume":"01900000-0000-7000-8000-000000000003","name":"root","size":64}]}}"#;
 
     #[test]
-    fn only_older_versions_read_an_older_machine_type() {
-        let mut manifest = Manifest::parse(STORED).unwrap();
-        manifest.contents.config.machine = Some(MachineType::Q35Lqx3);
-        let contents = manifest.contents.clone();
-        let stored = serde_json::to_value(manifest.into_stored()).unwrap();
-        assert_eq!(stored["contents"]["config"]["machine"], "q35-lqx-2");
-        let read = parse_file(stored.to_string().as_bytes()).unwrap();
-        assert_eq!(read.contents.for_level(6), contents);
-        let during_update = contents.for_level(5);
-        assert_eq!(during_update.config.machine, Some(MachineType::Q35Lqx2));
+    fn only_what_the_previous_release_lacks_is_stored_apart() {
+        for (machine, stored_machine, newer) in [
+            (MachineType::Q35Lqx3, "q35-lqx-3", Value::Null),
+            (
+                MachineType::Q35Lqx5,
+                "q35-lqx-4",
+                json!({"/machine": "q35-lqx-5"}),
+            ),
+        ] {
+            let mut manifest = Manifest::parse(STORED).unwrap();
+            let config = &mut manifest.contents.config;
+            (config.machine, config.deletion_protection) = (Some(machine), true);
+            let contents = manifest.contents.clone();
+            let stored = json!(manifest.into_stored());
+            assert_eq!(stored["contents"]["config"]["machine"], stored_machine);
+            assert_eq!(stored["contents"]["config"]["deletion_protection"], true);
+            assert_eq!(
+                (&stored["machine"], &stored["newer"]),
+                (&Value::Null, &newer)
+            );
+            let read = parse_file(stored.to_string().as_bytes()).unwrap();
+            assert_eq!(read.contents, contents);
+        }
     }
 
     #[test]
-    fn settings_of_level_7_are_stored_where_earlier_releases_ignore_them() {
-        let mut manifest = Manifest::parse(STORED).unwrap();
-        let config = &mut manifest.contents.config;
-        (config.machine, config.deletion_protection) = (Some(MachineType::Q35Lqx4), true);
-        config.nics[0].disconnected = Some(true);
-        let contents = manifest.contents.clone();
-        let mut stored = serde_json::to_value(manifest.into_stored()).unwrap();
-        // The released request has exactly the fields that 0.5.0 accepts.
-        let config = stored["contents"]["config"].clone();
-        let released: api::vms::VmCreate = serde_json::from_value(config).unwrap();
-        assert_eq!(released.machine, Some(MachineType::Q35Lqx2));
-        assert_eq!(stored["machine"], "q35-lqx-3");
-
-        stored["newer"]["/from_a_later_version"] = true.into();
-        stored["newer"]["/nics/9/disconnected"] = true.into();
-        let read = parse_file(stored.to_string().as_bytes()).unwrap();
-        assert_eq!(read.contents, contents);
-        let during_update = read.contents.for_level(6).config;
-        assert_eq!(during_update.machine, Some(MachineType::Q35Lqx3));
-        assert!(!during_update.deletion_protection && during_update.nics[0].disconnected.is_none());
+    fn overrides_apply_in_order_and_unknown_ones_are_skipped() {
+        let mut stored: Value = serde_json::from_str(STORED).unwrap();
+        let read = |stored: &Value| {
+            Manifest::parse(&stored.to_string())
+                .unwrap()
+                .contents
+                .config
+        };
+        stored["machine"] = "q35-lqx-3".into();
+        assert_eq!(read(&stored).machine, Some(MachineType::Q35Lqx3));
+        stored["newer"] = json!({
+            "/machine": "q35-lqx-4",
+            "/nics/0/disconnected": true,
+            "/nics/9/disconnected": true,
+            "/from_a_later_version": true,
+        });
+        let config = read(&stored);
+        assert_eq!(config.machine, Some(MachineType::Q35Lqx4));
+        assert_eq!(config.nics[0].disconnected, Some(true));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Runs this host's backup jobs and, on the leader, the backup schedules.
 //!
-//! The state machine decides which job may start; see [`hostd_state::backups`]. Each job opens the
+//! The state machine decides which job may start; see [`hostd_state::jobs::backups`]. Each job opens the
 //! repository in a `session`, and does its blocking work on threads of its own, so a lost target
 //! blocks nothing else. The cluster configuration backup is [`crate::joining::backup`].
 
@@ -32,9 +32,10 @@ use api::ids::{HostId, TaskId};
 use api::units::{Millis, Percent};
 use api::{ApiError, ErrorCode};
 use hostd_backup::{Progress, Wait};
-use hostd_state::backups::{BackupChange, Job, JobReport, JobResult, Work};
-use hostd_state::refused::code_name;
-use hostd_state::{Command, Fault, Feature, Meta};
+use hostd_state::jobs::backups::{BackupChange, JobReport, JobResult};
+use hostd_state::records::backups::{Job, Work};
+use hostd_state::records::refused::code_name;
+use hostd_state::{Command, Fault, Meta};
 use hostd_sys::background;
 use hostd_sys::fault;
 use tokio::time::sleep;
@@ -147,15 +148,12 @@ impl Backups {
     }
 
     async fn perform(&self, job: &Job, progress: Arc<Progress>) -> Result<JobResult, Fault> {
+        (self.cluster).read(|state| state.check_site_version(job.target))?;
         let session = self.open_session(job, progress).await?;
         let site = (self.cluster).read(|state| Some(state.site_of_target(job.target)?.inbound));
         let is_inbound = site == Some(job.target);
-        let level = self.cluster.read(|state| state.level());
         // Retention must not count a backup that is gone.
-        if site.is_none()
-            && level >= Feature::BackupInventory.level()
-            && self.needs_inventory(job, &session).await?
-        {
+        if site.is_none() && self.needs_inventory(job, &session).await? {
             self.take_inventory(job.target, &session, BTreeSet::new())
                 .await?;
         }

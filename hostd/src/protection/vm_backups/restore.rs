@@ -7,8 +7,9 @@ use api::ids::{TaskId, VolumeId};
 use api::vms::BootSpec;
 use hostd_backup::{Error, Progress, SnapshotReader};
 use hostd_state::Fault;
-use hostd_state::backups::{DiskRestore, JobReport, JobResult, Restore, Seeds};
-use hostd_state::encryption::KeyOwner;
+use hostd_state::jobs::backups::{JobReport, JobResult, Seeds};
+use hostd_state::records::backups::{DiskRestore, Restore};
+use hostd_state::records::encryption::KeyOwner;
 use tokio::time::sleep;
 
 use super::manifest::{self, SMALL_FILE_LEN_MAX};
@@ -51,13 +52,9 @@ impl Backups {
             };
             disks.push((writer, size));
         }
-        let has_guestinfo = self
-            .cluster
-            .read(|it| it.has(hostd_state::Feature::VmwareTools));
         let filling = session.run(move |repository, progress| {
             let reader = repository.reader(snapshot, progress)?;
-            let mut seeds = read_seeds(&reader)?;
-            seeds.guestinfo.take_if(|_| !has_guestinfo);
+            let seeds = read_seeds(&reader)?;
             let files = FirmwareState {
                 uefi_variables: read_small(&reader, manifest::UEFI_FILE)?,
                 tpm_state: read_small(&reader, manifest::TPM_FILE)?,

@@ -16,7 +16,7 @@ use hostd_backup::{
     AddressCheck, Error, Progress, Repository, RepositoryKey, Retry, S3Config, Target,
 };
 use hostd_state::Fault;
-use hostd_state::backups::{Access, DAMAGED, Job, Work};
+use hostd_state::records::backups::{Access, DAMAGED, Job, Work};
 use hostd_sys::fault;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};

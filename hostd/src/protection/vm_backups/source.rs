@@ -11,9 +11,9 @@ use api::ids::{BackupId, TaskId};
 use futures_util::future::BoxFuture;
 use hostd_backup::{BlockReader, Error, Progress};
 use hostd_state::Fault;
-use hostd_state::backups::DAMAGED;
-use hostd_state::volumes::on_demand::{OnDemand, Origin};
-use hostd_state::volumes::refresh;
+use hostd_state::records::backups::DAMAGED;
+use hostd_state::records::volumes::on_demand;
+use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use hostd_sys::fault;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -128,8 +128,8 @@ impl Sources for BackupSources {
 
     fn compare(
         &self,
-        base: refresh::BackupDisk,
-        new: refresh::BackupDisk,
+        base: on_demand::BackupDisk,
+        new: on_demand::BackupDisk,
     ) -> BoxFuture<'_, Result<Difference, Fault>> {
         Box::pin(async move {
             self.backups
@@ -197,8 +197,8 @@ impl Backups {
 
     async fn compare_disks(
         &self,
-        base: refresh::BackupDisk,
-        new: refresh::BackupDisk,
+        base: on_demand::BackupDisk,
+        new: on_demand::BackupDisk,
     ) -> Result<Difference, Fault> {
         let base_bytes = self.cluster.read(|state| {
             let target = state.backup(new.backup)?.target;

@@ -16,7 +16,7 @@ use api::units::Percent;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use hostd_state::Fault;
-use hostd_state::images::ImageRecord;
+use hostd_state::records::images::ImageRecord;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::OFlags;
 use tokio::sync::{mpsc, watch};

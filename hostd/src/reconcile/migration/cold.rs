@@ -5,7 +5,9 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use hostd_state::Fault;
-use hostd_state::vms::migration::{ActiveMigration, Duty, MigrationReport};
+use hostd_state::records::vms::migration::ActiveMigration;
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
 use tracing::info;

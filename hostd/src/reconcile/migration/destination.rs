@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use api::migration::{MigrationPhase, MigrationProgress};
 use api::units::Millis;
-use hostd_state::vms::migration::{ActiveMigration, Duty, MigrationReport};
+use hostd_state::records::vms::migration::ActiveMigration;
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Command, Fault, Meta};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::InspectReader;
@@ -189,7 +191,7 @@ impl<B: MigratingBackends> Worker<B> {
         let name = migration.task.to_string();
         let mut listener = (self.peers).listen_with_offer(migration.from, &name, Some(offer));
         let (tunnel, other) = listener.accept_with_offer().await.map_err(disconnected)?;
-        let terms = offer.agree(other);
+        let terms = offer.agree(other).map_err(disconnected)?;
         let mut sockets = Vec::new();
         for _ in 0..terms.streams {
             let stream = listener.accept().await.map_err(disconnected)?;

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use api::ids::TaskId;
 use api::migration::{MigrationPhase, MigrationProgress};
-use hostd_state::vms::migration::{ActiveMigration, Duty, MigrationReport};
+use hostd_state::records::vms::migration::ActiveMigration;
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Fault, VmRecord};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -139,7 +141,7 @@ impl<B: MigratingBackends> Worker<B> {
         let offer = Offer::of_this_host(migration.bytes_per_second).await;
         let offer = offer.map_err(disconnected)?;
         let (files, other) = self.dial(migration, Some(offer), Cipher::Fastest).await?;
-        let terms = offer.agree(other);
+        let terms = offer.agree(other).map_err(disconnected)?;
         let mut sockets = Vec::new();
         for bytes in self.stream_bytes(terms.streams)? {
             let (stream, _) = self.dial(migration, None, terms.cipher_for(bytes)).await?;

@@ -9,8 +9,9 @@
 
 use api::ids::{VmId, VolumeId};
 use api::vms::Boot;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::moves::{Move, MoveReport};
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::records::volumes::moves::Move;
+use hostd_state::transitions::moves::MoveReport;
 use hostd_state::{Fault, VmRecord};
 use tokio::time::sleep;
 use tracing::warn;

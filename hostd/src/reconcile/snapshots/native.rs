@@ -2,7 +2,7 @@
 
 use api::volumes::VolumePhase;
 use hostd_state::Fault;
-use hostd_state::vms::snapshots::{SnapshotAct, written};
+use hostd_state::records::vms::snapshots::{SnapshotAct, written};
 
 use super::{Agreed, SnapshotLoop, Work, size};
 use crate::storage::Overlays;

@@ -16,6 +16,7 @@ mod scope;
 pub mod snapshot;
 
 use api::ErrorCode;
+use api::events::Event;
 use api::events::{ChangeOp, Noun};
 use api::ids::AuditId;
 use api::users::AuditRecord;
@@ -26,7 +27,6 @@ pub use crate::records::audit::AUDIT_MAX;
 use crate::records::meta::Idempotency;
 use crate::records::refused::code_name;
 pub use crate::records::retries::{Outcome, REQUESTS_KEEP, REQUESTS_MAX, RequestRecord};
-use crate::records::state::Change;
 use crate::records::{Feature, Meta, Refused, State};
 use crate::rules::projects;
 use crate::transitions::{Step, history};
@@ -40,7 +40,7 @@ pub struct Applied {
     /// What the caller is answered.
     pub outcome: Outcome,
     /// What became different; one entry per object.
-    pub changes: Vec<Change>,
+    pub changes: Vec<Event>,
 }
 
 impl State {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use api::ids::{ProjectId, VmId};
 use api::names::Ref;
 use api::projects::{ObjectKind, Quota};
-use api::vms::{VmPatch, VmSetting};
+use api::vms::{VmSetting, VmUpdate};
 
 use crate::apply::Command;
 use crate::apply::command::Subject;
@@ -187,7 +187,7 @@ fn names_resource_pool(state: &State, command: &Command) -> bool {
     }
 }
 
-fn changes_resource_pool(state: &State, vm: VmId, update: &VmPatch) -> bool {
+fn changes_resource_pool(state: &State, vm: VmId, update: &VmUpdate) -> bool {
     let present = state.vm(vm).and_then(|vm| vm.resource_pool);
     let is_present =
         |pool: &Ref| state.has(Feature::Edits) && present.is_some_and(|it| *pool == Ref::Id(it.0));

@@ -37,6 +37,7 @@ fn method(kind: TaskKind) -> Method {
         TaskKind::HostEvacuate => Method(&[ClusterAdmin], maintenance::job::cancel),
         TaskKind::PoolEvacuate => Method(&[ClusterAdmin], pool_evacuation),
         TaskKind::ImportPlanRun => Method(&[ClusterAdmin], imports::job::cancel),
+        TaskKind::RecoveryRun => Method(&[ClusterAdmin], backup),
         TaskKind::BackupCreate
         | TaskKind::BackupRestore
         | TaskKind::BackupVerify

@@ -20,6 +20,7 @@ use crate::rules::backups::evacuation_condition;
 use crate::rules::conflicts::Operation;
 use crate::rules::sites::has_result;
 use crate::rules::vms::evacuation;
+use crate::transitions::tasks::kind_of;
 
 const CONTINUES: &str = "the task continues automatically";
 
@@ -27,6 +28,7 @@ impl State {
     /// A task as the API shows it.
     pub fn task_view(&self, task: &Task) -> Task {
         let mut view = task.clone();
+        view.kind = kind_of(task);
         view.title.get_or_insert_with(|| task.kind.title());
         view.paused =
             (self.running_update()).is_some_and(|(_, it)| it.task == task.id && it.paused);

@@ -4,8 +4,6 @@ use api::hosts::CpuWord;
 use api::vms::CpuModel;
 use serde::{Deserialize, Serialize};
 
-use crate::records::Feature;
-
 /// The CPU properties that a host offers or a guest relies on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -49,16 +47,4 @@ pub struct ModelFeatures {
     pub model: CpuModel,
     /// The CPUID feature bits.
     pub features: Vec<CpuWord>,
-}
-
-impl HostCpu {
-    /// This report without what hosts of the given cluster level do not know.
-    #[must_use]
-    pub fn for_level(mut self, level: u32) -> Self {
-        if level < Feature::Nesting.level() {
-            self.profile.nested_features.clear();
-        }
-        self.vmware_tools &= level >= Feature::VmwareTools.level();
-        self
-    }
 }

@@ -2,6 +2,10 @@
 
 use crate::records::State;
 
+/// The level of the previous release, and the lowest at which a daemon acts. Lower levels only
+/// replay their logs, until all hosts are updated and the level is raised.
+pub const FLOOR: u32 = 7;
+
 macro_rules! features {
     ($($(#[$doc:meta])+ $name:ident = $level:literal,)+) => {
         /// Behaviour that a cluster has only once all of its hosts support it.
@@ -235,12 +239,20 @@ features! {
     Incidents = 7,
     /// VMs can have VMware Tools and guestinfo, and hosts report guests that may be frozen.
     VmwareTools = 7,
+
+    /// The timeline and a refused shutdown name a run of a recovery plan as such, not as a restore.
+    RecoveryRuns = 8,
 }
 
 impl State {
     /// The cluster level: what all hosts support. It never falls.
     pub fn level(&self) -> u32 {
         self.raised_to.max(1)
+    }
+
+    /// Whether the level is too low for this version to act on the state: see [`FLOOR`].
+    pub fn is_below_floor(&self) -> bool {
+        self.level() < FLOOR
     }
 
     /// Whether all hosts support `feature`. Until then, they must decide as the older hosts do.

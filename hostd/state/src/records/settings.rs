@@ -14,7 +14,7 @@ use api::joining::Authority;
 use api::monitoring::WebhookSet;
 use api::names::Name;
 use api::placement::Placement;
-use api::syslog::{SyslogContent, SyslogRequest};
+use api::syslog::{SyslogContent, SyslogSettings};
 use api::users::AuditRecord;
 use api::webhooks::{DEFAULT_WEBHOOK, WebhookSpec};
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ pub struct Renewed {
 #[serde(default)]
 pub struct Forwarding {
     /// The server. The API validates the settings before proposing them.
-    pub settings: Option<SyslogRequest>,
+    pub settings: Option<SyslogSettings>,
     /// Audit records up to this revision need no forwarding.
     pub audit_sent: u64,
     /// Audit records that were evicted before they were sent.

@@ -354,9 +354,6 @@ impl State {
     }
 }
 
-/// One object became new, different or gone, at a revision. The wire's event is the very same thing.
-pub use api::events::Event as Change;
-
 /// Nothing was raised yet.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

@@ -9,7 +9,7 @@ use api::tasks::TaskKind;
 use api::templates::TemplateDisk;
 use api::units::Millis;
 use api::users::Secret;
-use api::vms::{BootSpec, VmDefinition};
+use api::vms::{BootSpec, VmCreate};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -30,7 +30,7 @@ pub struct TemplateRecord {
     /// Unique ID.
     pub id: TemplateId,
     /// The name, and the settings of deployed VMs without their disks. References are IDs.
-    pub config: VmDefinition,
+    pub config: VmCreate,
     /// Disks, in guest order.
     pub disks: Vec<TemplateDisk>,
     /// Whether the images were made for this template.

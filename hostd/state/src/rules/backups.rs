@@ -79,7 +79,7 @@ pub(crate) fn evacuation_condition(
     let job = awaited(state, vm)?;
     let target = &state.backup_target(job.target)?.name;
     let fault = Fault {
-        // With any other code, released clients stop waiting and may reboot the host.
+        // With any other code, clients take the VM for unmovable and stop waiting.
         code: "leaving_host".to_owned(),
         cause: format!("the evacuation is waiting for the VM's backup to target `{target}`"),
         next: format!(

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use api::ids::VolumeId;
 use api::import_sources::ImportSourceVm;
-use api::vms::{Nic, VmDefinition, VmPatch};
+use api::vms::{Nic, VmCreate, VmUpdate};
 
 use crate::records::vms::pending::fields;
 use crate::records::{Feature, Gather, HostRecord, Refused, State, VmRecord, VolumeRecord};
@@ -92,7 +92,7 @@ pub(crate) fn pair_by_position(vm: &VmRecord, disks: usize) -> Vec<Option<Volume
 }
 
 /// What hosts below level 6 take from the point, and only in a first failover.
-pub(crate) fn adopt_policies(vm: &mut VmRecord, config: &VmDefinition) {
+pub(crate) fn adopt_policies(vm: &mut VmRecord, config: &VmCreate) {
     vm.tags.clone_from(&config.tags);
     vm.notes.clone_from(&config.notes);
     vm.autostart = config.autostart;
@@ -155,7 +155,7 @@ fn declared(nic: &Nic) -> impl Iterator<Item = u32> {
 }
 
 /// Whether an update has only fields that hosts below level 4 change in any power state.
-pub(crate) fn changes_only_labels(state: &State, update: &VmPatch) -> bool {
+pub(crate) fn changes_only_labels(state: &State, update: &VmUpdate) -> bool {
     const LABELS: &str = "migration_downtime_ms notes tags memory_guarantee_percent on_hang \
         machine restart_priority start_after affinity resource_pool";
     let is_label = |name: &String| {

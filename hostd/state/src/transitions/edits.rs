@@ -149,7 +149,7 @@ pub(crate) fn apply(step: &mut Step<'_>, edit: &Edit) -> Result<Outcome, Refused
             );
         }
         Edit::SnapshotTake { vm, task, spec } => {
-            return snapshot_labels::take(step, *vm, *task, spec, Default::default());
+            return snapshot_labels::take(step, *vm, *task, spec, None);
         }
     }
     Ok(Outcome::object(edit.subject()))
@@ -237,7 +237,7 @@ pub(crate) fn volume(
     let outcome = match old.task.filter(|_| old.growing_to == Some(update.size)) {
         Some(growth) => Outcome::task(id.0, growth),
         None if update.size == Mib(0) || update.size == old.size => {
-            // Released clients send only a size, and cannot read a task of the newer kind.
+            // A request with only a size asks for growth, even if there is nothing to do.
             let kind = match update.name {
                 Some(_) => TaskKind::VolumeUpdate,
                 None if update.accept_incomplete => TaskKind::VolumeUpdate,

@@ -8,7 +8,7 @@ use api::email::EmailSettings;
 use api::monitoring::WebhookSet;
 use api::names::Name;
 use api::placement::Placement;
-use api::syslog::SyslogRequest;
+use api::syslog::SyslogSettings;
 use api::webhooks::{DEFAULT_WEBHOOK, WEBHOOKS_MAX, WebhookSpec};
 use serde::{Deserialize, Serialize};
 
@@ -123,7 +123,7 @@ pub(crate) fn set_reserve(step: &mut Step<'_>, hosts: u32) -> Result<Outcome, Re
 }
 
 /// Forwarding starts with this command's own audit record. A new server inherits the backlog.
-pub(crate) fn set_syslog(step: &mut Step<'_>, settings: Option<&SyslogRequest>) -> Outcome {
+pub(crate) fn set_syslog(step: &mut Step<'_>, settings: Option<&SyslogSettings>) -> Outcome {
     let syslog = &mut step.state.syslog;
     if !syslog.includes_audit() {
         syslog.audit_sent = step.revision.saturating_sub(1);

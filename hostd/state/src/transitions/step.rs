@@ -2,6 +2,7 @@
 
 use std::mem::swap;
 
+use api::events::Event;
 use api::events::{ChangeOp, Noun};
 use api::ids::{HostId, NetworkId, PoolId, ProjectId, TokenId, UserId, VmId, VolumeId};
 use api::projects::ObjectKind;
@@ -12,7 +13,6 @@ use uuid::Uuid;
 
 use crate::records::access::Restrictions;
 use crate::records::encryption::KeyOwner;
-use crate::records::state::Change;
 use crate::records::table::{Record, Scope};
 use crate::records::{
     Feature, HostRecord, ImageRecord, Meta, NetworkRecord, PoolRecord, Refused, State, Table,
@@ -34,7 +34,7 @@ pub(crate) struct Step<'a> {
     /// The project of the objects that the command creates.
     pub(crate) project: ProjectId,
     pub(crate) restrictions: Restrictions,
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<Event>,
     pub(crate) written: history::Written,
 }
 
@@ -69,7 +69,7 @@ impl Step<'_> {
     /// Notes a change; only the last one of an object counts.
     pub(crate) fn changed(&mut self, noun: Noun, id: Uuid, op: ChangeOp) {
         self.changes.retain(|c| (c.noun, c.id) != (noun, id));
-        self.changes.push(Change {
+        self.changes.push(Event {
             revision: self.revision,
             noun,
             id,

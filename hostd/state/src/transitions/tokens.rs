@@ -70,7 +70,7 @@ impl State {
     ///
     /// # Errors
     /// `acting` cannot create another API token.
-    pub fn check_token_allowance(&self, acting: &TokenRecord, now: Millis) -> Result<(), Refused> {
+    fn check_token_allowance(&self, acting: &TokenRecord, now: Millis) -> Result<(), Refused> {
         let lineage = [acting].into_iter().chain(self.token_ancestors(acting));
         let Some(root) = lineage.filter(|token| token.is_restricted()).last() else {
             return Ok(());

@@ -11,7 +11,7 @@ use api::placement::Placement;
 use api::units::Mib;
 use api::vms::{VmCreate, VmMove, VmUpdate};
 use expect_test::expect;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Applied, Command, Refused, Report, VmReport};
 use uuid::Uuid;
 

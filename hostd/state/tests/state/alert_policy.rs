@@ -2,7 +2,7 @@
 
 use api::monitoring::{Alert, Severity};
 use api::units::Millis;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta, State};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;

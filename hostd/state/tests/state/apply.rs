@@ -12,13 +12,15 @@ use api::tasks::TaskPhase;
 use api::vms::{VmExit, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::expect;
-use hostd_state::projects::{ObjectId, ProjectChange, Restrictions};
-use hostd_state::sdn::SdnChange;
-use hostd_state::shutdown::ShutdownChange;
-use hostd_state::vms::apply::Request;
-use hostd_state::vms::pci_slots::ObservedDevice;
-use hostd_state::vms::plug::{PlugDevice, PlugHow, VmChange};
-use hostd_state::{Command, Meta, Report, VmReport, invariants, snapshot};
+use hostd_state::apply::{invariants, snapshot};
+use hostd_state::jobs::shutdown::ShutdownChange;
+use hostd_state::records::access::{ObjectId, Restrictions};
+use hostd_state::records::vms::changes::{PlugDevice, PlugHow, VmChange};
+use hostd_state::records::vms::machine::ObservedDevice;
+use hostd_state::transitions::projects::ProjectChange;
+use hostd_state::transitions::sdn::SdnChange;
+use hostd_state::transitions::vms::apply::Request;
+use hostd_state::{Command, Meta, Report, VmReport};
 use proptest::prelude::*;
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
@@ -442,7 +444,7 @@ fn a_hot_plugged_disk_inherits_the_boot_entry_of_the_one_it_replaces() {
 #[test]
 fn a_configuration_is_refused_during_another_hot_plug_operation() {
     let mut world = running();
-    let (task, change) = (world.task(), VmChange::AddDisk(disk("logs").into()));
+    let (task, change) = (world.task(), VmChange::AddDisk(disk("logs")));
     world.ok(Command::VmPlug {
         vm: WEB,
         task,

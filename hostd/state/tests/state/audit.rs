@@ -3,8 +3,9 @@
 use api::ids::AuditId;
 use api::users::AuditRecord;
 use hostd_state::apply::AUDIT_MAX;
-use hostd_state::audit::{MINOR_MAX, MINOR_PER_ACTOR_MAX};
-use hostd_state::{Command, Meta, State, invariants, snapshot};
+use hostd_state::apply::{invariants, snapshot};
+use hostd_state::records::audit::{MINOR_MAX, MINOR_PER_ACTOR_MAX};
+use hostd_state::{Command, Meta, State};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 

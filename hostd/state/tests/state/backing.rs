@@ -17,7 +17,7 @@ fn set(update: VmUpdate) -> Command {
     let macs = Vec::new();
     Command::VmUpdate {
         vm: WEB,
-        update: update.into(),
+        update,
         macs,
     }
 }

@@ -21,8 +21,10 @@ use api::units::Mib;
 use api::users::Secret;
 use api::vms::*;
 use api::volumes::VolumePhase;
-use hostd_state::backups::*;
-use hostd_state::{Command, Meta, Report, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::jobs::backups::*;
+use hostd_state::records::backups::*;
+use hostd_state::{Command, Meta, Report};
 use uuid::Uuid;
 
 use crate::common::three::{self, BETA, DATA};
@@ -120,7 +122,7 @@ fn add_target(world: &mut World) {
 
 /// Three hosts, a target, and VM `web` with the local volume `data`.
 fn world() -> World {
-    world_at_level(hostd_state::level::LEVEL)
+    world_at_level(hostd_state::apply::level::LEVEL)
 }
 
 fn world_at_level(level: u32) -> World {
@@ -178,7 +180,7 @@ fn restore(world: &mut World, backup: BackupId, spec: VmRestore) -> Command {
         volumes: vec![(NEW_VOLUME, world.task())],
         macs: vec!["52:4c:51:80:00:00".into()],
     };
-    let (host, spec) = (HOST, Box::new(spec.into()));
+    let (host, spec) = (HOST, Box::new(spec));
     change(BackupChange::Restore {
         security_groups: Default::default(),
         backup,
@@ -248,6 +250,7 @@ fn schedule(world: &mut World, keep_last: u16, verify: bool) {
         quiesce: None,
         paused: false,
         revision: None,
+        scope: None,
     };
     let schedule = NIGHTLY;
     world.ok(change(BackupChange::ScheduleCreate {
@@ -385,7 +388,7 @@ fn bandwidth_limits_apply_at_once_and_object_lock_only_after_a_scan() {
             ..
         }
     ));
-    let notes = hostd_state::backups::Notes {
+    let notes = hostd_state::records::backups::Notes {
         versioned: true,
         nearly_full: false,
     };
@@ -505,7 +508,7 @@ fn a_recovered_cluster_keeps_the_volumes_of_an_unfinished_restore() {
     begin_restore(&mut world, backup, spec);
     world.state.found(BETA, &Meta::host(world.at)).unwrap();
     assert_eq!(world.state.backup_jobs().count(), 0);
-    let found = hostd_state::survey::FoundVolume::new(NEW_VOLUME);
+    let found = hostd_state::records::survey::FoundVolume::new(NEW_VOLUME);
     crate::survey::list_all(&mut world, &[found]);
     assert!(world.state.unknown_volume(NEW_VOLUME).is_some());
 }
@@ -532,7 +535,7 @@ fn settings_from_a_repository_are_validated_and_reach_no_other_object() {
     let (mut world, backup) = backed_up();
     let stored = world.state.backup(backup).unwrap().stored.clone().unwrap();
     assert!(!serde_json::to_string(&stored).unwrap().contains("hunter2"));
-    let import = |world: &mut World, edit: &dyn Fn(&mut api::vms::VmDefinition)| {
+    let import = |world: &mut World, edit: &dyn Fn(&mut api::vms::VmCreate)| {
         let (target, task, host, update) = (TARGET, world.task(), HOST, Box::default());
         world.ok(change(BackupChange::TargetUpdate {
             target,
@@ -691,7 +694,7 @@ fn a_backup_whose_deletion_was_interrupted_is_not_ready() {
 
 #[test]
 fn backups_follow_their_vm_into_a_project_and_respect_its_limits() {
-    use hostd_state::projects::Restrictions;
+    use hostd_state::records::access::Restrictions;
     use serde_json::{from_value, json};
 
     let shop = ProjectId(Uuid::from_u128(90));

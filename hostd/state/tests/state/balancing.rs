@@ -8,7 +8,7 @@ use api::units::Mib;
 use api::vms::VmCreate;
 use expect_test::expect;
 use hostd_state::Command;
-use hostd_state::balancing::{Counters, automatic_move};
+use hostd_state::rules::balancing::{Counters, automatic_move};
 
 use self::simulation::{ROUNDS_PER_HOUR, Simulation};
 use crate::common::three::{BETA, GAMMA};

@@ -3,7 +3,7 @@
 use api::ids::PoolId;
 use api::pools::{Iscsi, PoolKind};
 use hostd_state::Command;
-use hostd_state::edits::Edit;
+use hostd_state::transitions::edits::Edit;
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

@@ -5,9 +5,10 @@ use api::ids::{GrantId, JoinTokenId, TokenId};
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind};
 use api::vms::VmExit;
-use hostd_state::access::{AccessChange, GrantRecord, GrantScope};
-use hostd_state::clock::EARLIEST;
-use hostd_state::users::API_TOKENS_MAX;
+use hostd_state::records::access::{GrantRecord, GrantScope};
+use hostd_state::records::clock::EARLIEST;
+use hostd_state::transitions::access::AccessChange;
+use hostd_state::transitions::users::API_TOKENS_MAX;
 use hostd_state::{Command, Meta, StopMode, VmReport};
 use uuid::Uuid;
 

@@ -8,8 +8,8 @@ use api::units::Mib;
 use api::vms::*;
 use api::volumes::{VolumePhase, VolumeUpdate};
 use expect_test::{Expect, expect};
-use hostd_state::vms::plug::VmChange;
-use hostd_state::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
 use hostd_state::{Command, Report, VmReport};
 use uuid::Uuid;
 
@@ -18,6 +18,7 @@ const SHARED: VolumeId = VolumeId(Uuid::from_u128(91));
 
 fn asked(text: &str, snapshot: Option<&str>) -> VmClone {
     VmClone {
+        new_disk_identities: false,
         name: name(text),
         snapshot: snapshot.map(name),
         host: None,
@@ -32,7 +33,7 @@ impl World {
         Command::VmClone {
             vm: DB,
             of: WEB,
-            spec: spec.into(),
+            spec,
             volumes: vec![(COPY, self.task())],
             macs: vec!["52:4c:51:00:00:09".into()],
         }
@@ -159,7 +160,7 @@ fn a_vm_that_is_cloned_as_it_is_stays_as_it_is() {
     for command in commands {
         assert_eq!(world.refused(command), why);
     }
-    let can = hostd_state::can::all(&world.state, world.vm(WEB));
+    let can = hostd_state::rules::can::all(&world.state, world.vm(WEB));
     let not: Vec<_> = can.iter().filter(|can| can.why_not.is_some()).collect();
     let not: Vec<_> = not.iter().map(|can| can.action.as_str()).collect();
     expect!["start stop suspend kill reboot move snapshot delete migrate"]
@@ -234,7 +235,7 @@ fn a_snapshot_stays_until_its_copies_are_made_and_its_vm_goes_on() {
     world.ok(Command::VmPlug {
         vm: WEB,
         task,
-        change: VmChange::AddDisk(disk("more").into()),
+        change: VmChange::AddDisk(disk("more")),
     });
     let delete = world.vm_delete(DB);
     world.ok(delete);
@@ -326,7 +327,7 @@ fn what_speaks_against_it_leaves_nothing() {
     let few = Command::VmClone {
         vm,
         of,
-        spec: asked("cache", None).into(),
+        spec: asked("cache", None),
         volumes: vec![],
         macs,
     };
@@ -428,8 +429,8 @@ fn clone_job() -> (World, TaskId) {
 #[test]
 fn a_clone_task_has_the_progress_and_the_error_of_its_children() {
     let (mut world, task) = clone_job();
-    let stored = hostd_state::snapshot::encode(&world.state).unwrap();
-    world.state = hostd_state::snapshot::decode(&stored).unwrap();
+    let stored = hostd_state::apply::snapshot::encode(&world.state).unwrap();
+    world.state = hostd_state::apply::snapshot::decode(&stored).unwrap();
     world.copied(Report::Progress(api::units::Percent(40)));
     assert_eq!(world.state.task(task).unwrap().progress.0, 40);
     let child = world.child_tasks(task)[0];

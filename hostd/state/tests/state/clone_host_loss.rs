@@ -3,7 +3,7 @@
 use api::ids::{PoolId, VolumeId};
 use api::vms::{Firmware, VmCreate, VmPhase};
 use api::volumes::VolumePhase;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, Meta, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;

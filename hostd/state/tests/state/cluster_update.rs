@@ -5,7 +5,7 @@ use api::cluster_update::{ClusterUpdateImage, ClusterUpdatePhase, ClusterUpdateS
 use api::ids::HostId;
 use api::tasks::{TaskKind, TaskPhase};
 use hostd_state::Command;
-use hostd_state::cluster_update::{UpdateChange, UpdateReport};
+use hostd_state::jobs::cluster_update::{UpdateChange, UpdateReport};
 
 use crate::common::three::*;
 use crate::common::*;

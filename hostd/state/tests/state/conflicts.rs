@@ -2,8 +2,8 @@
 
 use api::ErrorCode;
 use expect_test::expect_file;
-use hostd_state::conflicts::{Activity, Operation, Verdict};
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::rules::conflicts::{Activity, Operation, Verdict};
 
 use crate::common::*;
 
@@ -116,21 +116,16 @@ fn the_table_explains_only_its_own_refusals() {
 }
 
 #[test]
-fn the_released_checks_read_the_table() {
-    use hostd_state::can::{change, kill, plug, reboot, stop, suspend, update};
+fn a_starting_vm_can_only_be_stopped_or_change_its_medium() {
+    use Operation::{ChangeMedium, Kill, Plug, Reboot, Stop, Update};
 
     let mut world = World::with_web();
     let allowed = |world: &World| {
-        [stop, kill, reboot, suspend, change, update, plug].map(|it| it(world.vm(WEB)).is_ok())
+        [Stop, Kill, Reboot, ChangeMedium, Update, Plug]
+            .map(|it| world.state.permits(it, world.vm(WEB)).is_ok())
     };
-    assert_eq!(
-        allowed(&world),
-        [false, false, false, false, true, true, true]
-    );
+    assert_eq!(allowed(&world), [false, false, false, true, true, true]);
     let start = world.start(WEB);
     world.ok(start);
-    assert_eq!(
-        allowed(&world),
-        [true, true, false, false, true, false, false]
-    );
+    assert_eq!(allowed(&world), [true, true, false, true, false, false]);
 }

@@ -6,7 +6,7 @@ use api::images::ImagePhase;
 use api::tasks::TaskPhase;
 use api::units::Percent;
 use expect_test::expect;
-use hostd_state::images::ImageCopy;
+use hostd_state::records::images::ImageCopy;
 use hostd_state::{Command, Report};
 use uuid::Uuid;
 
@@ -175,7 +175,7 @@ fn among_equal_hosts_one_that_has_the_images_is_taken() {
         world.ok(Command::VmCreate {
             vm,
             host: BETA,
-            spec: vm_spec(text, 64).into(),
+            spec: vm_spec(text, 64),
             macs: vec![],
         });
         assert_eq!(world.vm(vm).host, expected, "{text}");

@@ -5,8 +5,8 @@ use api::ids::HostId;
 use api::units::Millis;
 use api::vms::{CpuModel, VmCreate, VmExit, VmPhase, VmUpdate};
 use expect_test::expect;
-use hostd_state::cpu::{CpuProfile, HostCpu, ModelFeatures};
-use hostd_state::level::needs;
+use hostd_state::apply::level::needs;
+use hostd_state::records::cpu::{CpuProfile, HostCpu, ModelFeatures};
 use hostd_state::{Command, Feature, Meta, VmReport};
 
 use crate::common::three::{self, BETA, GAMMA};
@@ -297,10 +297,10 @@ fn nesting_concerns_neither_other_guests_nor_older_hosts() {
             .unwrap()
             .contains("nested")
     );
-    let told = |level| Command::HostCpu {
+    let told = Command::HostCpu {
         host: HOST,
-        cpu: nesting(1).for_level(level),
+        cpu: nesting(1),
     };
-    let levels = [told(4), told(5), set_nesting(true)].map(|it| needs(&Meta::host(Millis(1)), &it));
-    assert_eq!(levels, [3, 5, 5].map(Some));
+    let levels = [told, set_nesting(true)].map(|it| needs(&Meta::host(Millis(1)), &it));
+    assert_eq!(levels, [Some(5); 2]);
 }

@@ -7,13 +7,12 @@ use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{LunScan, PoolPhase, PoolStatus, SharedLun};
 use api::tasks::TaskPhase;
 use api::volumes::{VolumeMove, VolumePhase};
-use hostd_state::edits::Edit;
-use hostd_state::encryption::alternate_id;
-use hostd_state::moves::MoveReport;
-use hostd_state::pools::datastore::{
-    DatastoreChange, DatastoreRecord, RecoveredVolume, Stage, scan_settings,
-};
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::encryption::alternate_id;
+use hostd_state::records::pools::datastore::{DatastoreRecord, Stage};
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::moves::MoveReport;
+use hostd_state::transitions::pools::datastore::{DatastoreChange, RecoveredVolume, scan_settings};
 use hostd_state::{Command, Report};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
@@ -374,7 +373,7 @@ fn the_source_of_a_move_is_held_when_its_pool_is_attached() {
     source.moved_to = from_value(json!("pool.1.other")).unwrap();
     begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
     check(&mut world, &HOSTS, true);
-    finish(&mut world, vec![source.clone()]);
+    finish(&mut world, vec![source]);
     let held = world.state.volume(DISK).unwrap();
     assert!(
         held.is_held()
@@ -385,9 +384,6 @@ fn the_source_of_a_move_is_held_when_its_pool_is_attached() {
                 .cause
                 .contains("pool `other`")
     );
-
-    source.fit_level(5);
-    assert_eq!(source, marked(DISK, &[0]));
 }
 
 #[test]
@@ -454,13 +450,10 @@ fn a_surviving_host_holds_the_local_source_of_a_move_that_may_have_ended() {
 }
 
 #[test]
-fn older_hosts_learn_of_an_incomplete_volume_by_its_name() {
+fn a_volume_that_level_4_has_named_as_incomplete_stays_refused() {
     let mut found = marked(DISK, &[0]);
-    found.fit_level(5);
-    assert_eq!(found, marked(DISK, &[0]));
-    found.fit_level(4);
-    assert!(json!(found).get("is_incomplete").is_none());
-    assert!(name(&found.name).as_str().starts_with("incomplete-"));
+    found.is_incomplete = false;
+    found.name = format!("incomplete-{DISK}");
 
     let mut world = world();
     world.ok(Command::LevelRaise { level: 4 });
@@ -515,7 +508,8 @@ fn recovered_volumes_keep_their_labels_whatever_the_policy() {
 
 #[test]
 fn a_layer_that_is_newer_than_the_tags_becomes_the_head() {
-    use hostd_state::survey::{FoundVolume, Listing, SurveyChange};
+    use hostd_state::jobs::survey::SurveyChange;
+    use hostd_state::records::survey::{FoundVolume, Listing};
     let mut world = cluster();
     begin(&mut world, json!({"luns": ["naa.1"], "attach": true}));
     check(&mut world, &HOSTS, true);
@@ -531,7 +525,7 @@ fn a_layer_that_is_newer_than_the_tags_becomes_the_head() {
         volumes: vec![found],
         ..Listing::default()
     };
-    let storage = hostd_state::space::Storage::Pool(SAN);
+    let storage = hostd_state::records::space::Storage::Pool(SAN);
     world.ok(SurveyChange::Listed { storage, listing }.command());
     assert_eq!(world.state.volume(DISK).unwrap().files.head(), 2);
 }

@@ -2,8 +2,8 @@
 
 use api::ids::{ImageId, TemplateId, VolumeId};
 use api::vms::{DISK_SETTINGS, NIC_SETTINGS, Setting, SettingChange, Transfer, VM_SETTINGS};
-use hostd_state::level::needs;
-use hostd_state::templates::TemplateChange;
+use hostd_state::apply::level::needs;
+use hostd_state::transitions::templates::TemplateChange;
 use hostd_state::{Command, Meta, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;

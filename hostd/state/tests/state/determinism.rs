@@ -2,7 +2,8 @@
 // A test that cannot go on says so by panicking.
 
 use crate::common::any;
-use hostd_state::{Command, Meta, State, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::{Command, Meta, State};
 use proptest::prelude::*;
 
 fn replay(log: &[(Meta, Command)]) -> Vec<u8> {

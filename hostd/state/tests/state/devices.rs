@@ -11,7 +11,7 @@ mod restore;
 use api::cloud_init::{CloudInit, CloudInitInterface};
 use api::ids::*;
 use api::vms::*;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, Report, VmReport};
 use uuid::Uuid;
 
@@ -84,10 +84,7 @@ fn plugged(world: &mut World, task: TaskId) {
 
 fn add_nic(mac: &str) -> VmChange {
     let (spec, mac) = (nic("lan"), mac.to_owned());
-    VmChange::AddNic {
-        spec: spec.into(),
-        mac,
-    }
+    VmChange::AddNic { spec, mac }
 }
 
 fn remove_nic(mac: &str) -> VmChange {

@@ -4,10 +4,10 @@ use api::encryption::{HostKeys, KeyServer};
 use api::ids::*;
 use api::units::Millis;
 use api::volumes::VolumePhase;
-use hostd_state::encryption::{
-    ClusterKeyRecord, EncryptionChange as Change, KeyLabel, KeyOwner, LabelChange, alternate_id,
-};
-use hostd_state::{Command, Meta, Report, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::records::encryption::{ClusterKeyRecord, KeyLabel, KeyOwner, alternate_id};
+use hostd_state::transitions::encryption::{EncryptionChange as Change, LabelChange};
+use hostd_state::{Command, Meta, Report};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

@@ -2,8 +2,9 @@
 
 use api::ids::{PoolId, VolumeId};
 use api::vms::VmExit;
-use hostd_state::space::{Storage, StorageChange};
-use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::space::Storage;
+use hostd_state::records::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;

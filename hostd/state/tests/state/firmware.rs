@@ -1,7 +1,7 @@
 //! BIOS firmware and SATA disks.
 
 use api::vms::{Firmware, VmUpdate};
-use hostd_state::level::needs;
+use hostd_state::apply::level::needs;
 use hostd_state::{Command, Meta};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta, State};
 
 use crate::replay::recorder::Recorder;

@@ -6,8 +6,9 @@ use api::users::AuditRecord;
 use api::vms::{VmCreate, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::expect;
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Meta, Report, State, Want, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::{Command, Meta, Report, State, Want};
 use proptest::prelude::*;
 use uuid::Uuid;
 

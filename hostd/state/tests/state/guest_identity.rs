@@ -4,7 +4,7 @@ use api::hosts::NumaNode;
 use api::ids::VolumeId;
 use api::units::Mib;
 use api::vms::VmPhase;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;

@@ -7,8 +7,9 @@ use api::tasks::TaskKind;
 use api::users::AuditRecord;
 use api::vms::{VmExit, VmPhase};
 use expect_test::expect;
-use hostd_state::vms::apply::Request;
-use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::transitions::vms::apply::Request;
+use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 
@@ -198,7 +199,7 @@ fn a_later_step_of_a_reconfiguration_names_the_user_who_requested_it() {
 
 #[test]
 fn a_balancing_move_names_the_service_and_both_hosts() {
-    use hostd_state::vms::migration::MigrationReport;
+    use hostd_state::transitions::vms::migration::MigrationReport;
     let mut world = world();
     let record = AuditRecord {
         id: AuditId(Uuid::from_u128(1)),

@@ -1,7 +1,7 @@
 //! The memory that a host keeps for itself, and the most that a guest can have.
 
 use api::units::Mib;
-use hostd_state::placement::admit;
+use hostd_state::rules::placement::admit;
 
 use crate::common::{HOST, WEB, World, raise, register, update};
 

@@ -3,7 +3,7 @@
 use api::hosts::HostPhase;
 use api::ids::HostId;
 use hostd_state::Command;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use uuid::Uuid;
 
 use crate::common::{HOST, World};

@@ -4,8 +4,8 @@ use api::ids::{IdentityProviderId, TokenId, UserId};
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind, UserUpdate};
 use hostd_state::Command;
-use hostd_state::identity::{ProviderChange, VerifiedUser};
-use hostd_state::totp::{TotpChange, TotpProof};
+use hostd_state::transitions::identity::{ProviderChange, VerifiedUser};
+use hostd_state::transitions::totp::{TotpChange, TotpProof};
 use serde_json::{Value, json};
 use uuid::Uuid;
 

@@ -4,7 +4,8 @@ use api::ids::ImageId;
 use api::images::{ImageKind, ImagePhase};
 use api::tasks::TaskKind;
 use api::vms::CdromSpec;
-use hostd_state::{Command, Report, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::{Command, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 

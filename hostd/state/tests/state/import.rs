@@ -9,7 +9,7 @@ use api::units::Mib;
 use api::vms::{DiskBus, NicModel, Os, Vm, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::{Expect, expect};
-use hostd_state::vms::import::Differences;
+use hostd_state::transitions::vms::import::Differences;
 use hostd_state::{Command, Meta, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;
@@ -69,7 +69,7 @@ fn asked() -> VmImport {
     }
 }
 
-fn import(world: &mut World, spec: impl Into<VmImportRequest>) -> Command {
+fn import(world: &mut World, spec: impl Into<VmImport>) -> Command {
     Command::VmImport {
         vm: WEB,
         host: HOST,
@@ -127,41 +127,39 @@ fn disks_and_nics_go_by_the_operating_system_unless_the_request_says_how() {
 }
 
 #[test]
-fn nics_get_a_model_that_the_guest_and_all_hosts_have() {
+fn nics_get_a_model_that_the_guest_has() {
     use NicModel::{E1000, E1000e, Virtio, Vmxnet3};
-    for (level, os, source, expected) in [
-        (3, Os::Linux, "VmxNet3", Virtio),
-        (4, Os::Linux, "VmxNet3", Vmxnet3),
-        (4, Os::Windows10, "VmxNet3", Vmxnet3),
-        (4, Os::LinuxLegacy, "VmxNet3", Vmxnet3),
-        (4, Os::Linux, "VmxNet2", E1000e),
-        (4, Os::Bsd, "virtio", Virtio),
-        (4, Os::BsdLegacy, "virtio", E1000e),
-        (6, Os::Linux, "E1000", E1000e),
-        (7, Os::Linux, "E1000", E1000),
-        (7, Os::Linux, "E1000E", E1000e),
+    for (os, source, expected) in [
+        (Os::Linux, "VmxNet3", Vmxnet3),
+        (Os::Windows10, "VmxNet3", Vmxnet3),
+        (Os::LinuxLegacy, "VmxNet3", Vmxnet3),
+        (Os::Linux, "VmxNet2", E1000e),
+        (Os::Bsd, "virtio", Virtio),
+        (Os::BsdLegacy, "virtio", E1000e),
+        (Os::Linux, "E1000", E1000),
+        (Os::Linux, "E1000E", E1000e),
     ] {
         let mut world = world();
-        world.ok(Command::LevelRaise { level });
+        world.ok(raise());
         let mut described = Appliance { os, ..appliance() };
         described.nics[0].model = Some(source.to_owned());
         described.nics[0].slot_number = Some(192);
         described.disks[1].pvscsi = "0:1".parse().ok();
-        let examined = examined(described).for_level(level);
+        let examined = examined(described);
         let meta = hostd_state::Meta::host(world.at);
         world.state.understood(&meta, &examined).unwrap();
         world.ok(examined);
         let import = import(&mut world, asked());
         world.ok(import);
         let vm = world.vm(WEB);
-        assert_eq!(vm.nics[0].model, expected, "{level} {os:?} {source}");
+        assert_eq!(vm.nics[0].model, expected, "{os:?} {source}");
         assert_eq!(vm.disks[0].bus, os.disk_bus());
         let is_new = [
             vm.has_usb_tablet(),
             vm.disks[1].bus == DiskBus::Pvscsi,
             vm.slot_numbers.get("nic0") == Some(&192),
         ];
-        assert_eq!(is_new, [level >= 4; 3]);
+        assert_eq!(is_new, [true; 3]);
     }
 }
 
@@ -243,7 +241,7 @@ fn a_failed_import_is_rolled_back_unless_the_vm_was_edited() {
             };
             world.ok(Command::VmUpdate {
                 vm: WEB,
-                update: update.into(),
+                update,
                 macs: vec![],
             });
         }
@@ -442,14 +440,13 @@ fn freebsd_finds_the_nics_of_an_imported_firewall_in_the_same_order() {
 #[test]
 fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
     for (level, can_nest, from_vmware, expected) in [
-        (4, true, true, (false, None)),
         (5, true, true, (true, Some(512))),
         (5, false, false, (false, Some(4096))),
     ] {
         let mut world = world();
         world.ok(Command::LevelRaise { level });
         if can_nest {
-            let cpu = crate::cpu::nesting(1).for_level(level);
+            let cpu = crate::cpu::nesting(1);
             world.ok(Command::HostCpu { host: HOST, cpu });
         }
         let described = Appliance {
@@ -458,7 +455,7 @@ fn nesting_and_the_sector_size_are_kept_if_the_hosts_support_them() {
             from_vmware,
             ..appliance()
         };
-        let examined = examined(described).for_level(level);
+        let examined = examined(described);
         let meta = hostd_state::Meta::host(world.at);
         world.state.understood(&meta, &examined).unwrap();
         world.ok(examined);
@@ -515,7 +512,8 @@ fn an_import_keeps_vmware_tools_if_all_hosts_support_them() {
         let (state, vm) = (&world.state, world.vm(WEB));
         assert_eq!(vm.vmware_tools, is_supported && !is_prevented);
         assert_eq!(state.vm_view(vm).guestinfo_keys, keys);
-        let all = hostd_state::vms::import::Differences::of(state, &request, &source, vm);
+        let all =
+            hostd_state::transitions::vms::import::Differences::of(state, &request, &source, vm);
         let images = Vec::from_iter(state.images().map(|it| state.image_view(it)));
         let text = format!("{all:?} {}", serde_json::json!(images));
         assert!(
@@ -548,14 +546,14 @@ fn vmware() -> Appliance {
 }
 
 /// Imports a VM with all its NICs at a cluster level. Returns its view and the changes.
-fn imported(level: u32, source: Appliance, change: fn(&mut VmImportRequest)) -> (Vm, String) {
+fn imported(level: u32, source: Appliance, change: fn(&mut VmImport)) -> (Vm, String) {
     let mut world = world();
     world.ok(Command::LevelRaise { level });
-    let examined = examined(source).for_level(level);
+    let examined = examined(source);
     let meta = Meta::default();
     world.state.understood(&meta, &examined).unwrap();
     world.ok(examined);
-    let mut request = VmImportRequest::from(asked());
+    let mut request = asked();
     request.network = Some(by_name("lan"));
     change(&mut request);
     let command = import(&mut world, request.clone());
@@ -601,13 +599,6 @@ fn a_vm_from_vmware_keeps_its_identity_from_level_7() {
     assert!(copy.uuid != vm.uuid && copy.serial != serial);
     assert_eq!((&*copy.disks[0].wwn, &copy.smbios), (wwn, &vm.smbios));
 
-    let (old, changed) = imported(6, source.clone(), |_| {});
-    assert!(old.serial.is_empty() && old.cores_per_socket.is_none() && old.smbios.is_empty());
-    assert!(
-        changed.contains("other sockets, SMBIOS strings"),
-        "{changed}"
-    );
-
     (
         source.details.hardware_version,
         source.details.cores_per_socket,
@@ -622,8 +613,6 @@ fn a_disconnected_nic_stays_disconnected_from_level_7() {
     let (vm, changed) = imported(7, vmware(), |_| {});
     assert!(!vm.nics[0].disconnected && vm.nics[1].disconnected);
     assert!(changed.contains("NIC 1 stays disconnected"), "{changed}");
-    let (vm, changed) = imported(6, vmware(), |_| {});
-    assert!(!vm.nics[1].disconnected && changed.contains("NIC 1 becomes connected"));
 }
 
 #[test]
@@ -650,7 +639,7 @@ fn a_tenant_cannot_turn_anti_spoofing_off_on_a_shared_network() {
     }
     let mut meta = Meta::host(world.at);
     (meta.project, meta.restrictions.no_host_resources) = (Some(shop), true);
-    let mut request = VmImportRequest::from(asked());
+    let mut request = asked();
     request.anti_spoofing = Some(false);
     let command = import(&mut world, request);
     let refused = world.apply_with(meta.clone(), command).unwrap_err();
@@ -690,9 +679,4 @@ fn lsi_controllers_are_kept_from_level_7() {
         it.machine = "q35-lqx-3".parse().ok()
     });
     assert_eq!(buses(&vm), [DiskBus::Sata, DiskBus::LsiSas]);
-    let (vm, changed) = imported(6, source, |_| {});
-    assert!(
-        buses(&vm) == [DiskBus::Sata; 2] && changed.contains("LSI Logic"),
-        "{changed}"
-    );
 }

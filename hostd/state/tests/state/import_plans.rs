@@ -14,11 +14,15 @@ use api::tasks::TaskKind;
 use api::units::Mib;
 use api::users::Secret;
 use api::vms::{NicModel, VmExit, VmPhase};
-use hostd_state::imports::*;
-use hostd_state::shutdown::ShutdownChange;
-use hostd_state::space::StorageChange;
-use hostd_state::volumes::on_demand::{CopyProgress, CopyReport};
-use hostd_state::{Command, Meta, Report, can, snapshot};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::apply::snapshot;
+use hostd_state::jobs::imports::*;
+use hostd_state::jobs::shutdown::ShutdownChange;
+use hostd_state::records::imports::*;
+use hostd_state::records::volumes::on_demand::CopyProgress;
+use hostd_state::rules::can;
+use hostd_state::transitions::volumes::on_demand::CopyReport;
+use hostd_state::{Command, Meta, Report};
 use uuid::Uuid;
 
 use crate::common::*;
@@ -79,24 +83,24 @@ fn source_vm(number: u8) -> ImportSourceVm {
     }
 }
 
-fn spec(mode: ImportMode) -> ImportPlanRequest {
+fn spec(mode: ImportMode) -> ImportPlanCreate {
     let selection = ImportSelection {
         patterns: vec!["*".into()],
         ..Default::default()
     };
     let spec = ImportPlanCreate::new(name("move"), by_name("vc"), selection);
-    let mut spec = ImportPlanRequest::from(spec);
+    let mut spec = spec;
     spec.mappings.network = Some(by_name("lan"));
     (spec.mode, spec.concurrency) = (mode, Some(1));
     spec
 }
 
 /// A plan of `count` running VMs that has been started.
-fn started(spec: ImportPlanRequest, count: u8) -> World {
+fn started(spec: ImportPlanCreate, count: u8) -> World {
     started_with(spec, count, ImportSourcePower::On)
 }
 
-fn started_with(spec: ImportPlanRequest, count: u8, power: ImportSourcePower) -> World {
+fn started_with(spec: ImportPlanCreate, count: u8, power: ImportSourcePower) -> World {
     let mut world = world();
     let (plan, spec) = (PLAN, Box::new(spec));
     let listed = |number| ImportSourceVm {

@@ -4,9 +4,11 @@ use api::ids::{HostId, TaskId};
 use api::tasks::TaskPhase;
 use api::units::{Mib, Millis};
 use api::vms::{VmExit, VmPhase};
-use hostd_state::intents::{Obsolete, VOLUME_CHANGED};
-use hostd_state::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
-use hostd_state::{Command, Meta, Report, VmReport, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::records::intents::Obsolete;
+use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
+use hostd_state::transitions::intents::VOLUME_CHANGED;
+use hostd_state::{Command, Meta, Report, VmReport};
 
 use crate::common::three::{self, BETA};
 use crate::common::*;

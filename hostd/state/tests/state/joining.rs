@@ -8,7 +8,7 @@ use api::units::Millis;
 use api::users::Secret;
 use api::vms::VmPhase;
 use expect_test::expect;
-use hostd_state::joining::{APPLICANTS_KEEP, APPLICANTS_MAX};
+use hostd_state::transitions::joining::{APPLICANTS_KEEP, APPLICANTS_MAX};
 use hostd_state::{Command, Report};
 use uuid::Uuid;
 
@@ -60,8 +60,9 @@ fn a_host_waits_until_it_is_approved_and_is_up_once_it_has_come() {
 
 #[test]
 fn the_code_stands_for_key_and_claim() {
-    let code =
-        |key: &str, claim: &str| hostd_state::joining::code(BETA, key, &Secret(claim.to_owned()));
+    let code = |key: &str, claim: &str| {
+        hostd_state::records::hosts::code(BETA, key, &Secret(claim.to_owned()))
+    };
     assert_eq!(code("k", "c"), code("k", "c"));
     assert_ne!(code("k", "c"), code("k", "d"));
     assert_ne!(code("k", "c"), code("l", "c"));

@@ -11,7 +11,8 @@ use api::users::{AuditRecord, Role, Secret, TokenKind};
 use api::vms::*;
 use api::volumes::VolumeUpdate;
 use expect_test::{Expect, expect};
-use hostd_state::{Command, Idempotency, Meta, Report, StopMode, VmReport, Want, can};
+use hostd_state::rules::can;
+use hostd_state::{Command, Idempotency, Meta, Report, StopMode, VmReport, Want};
 use uuid::Uuid;
 
 fn check(refused: String, expected: Expect) {
@@ -359,7 +360,7 @@ fn after_a_restart_with_less_memory_the_rest_says_why() {
     assert_eq!(db.phase, VmPhase::Failed);
     expect_test::expect!["the VM could not start after its host rebooted: host `alpha` has 240 MiB left for guests, but 1040 MiB is required (1024 MiB plus 16 MiB of overhead)"]
         .assert_eq(&db.condition.as_ref().unwrap().cause);
-    let wrong = hostd_state::invariants::violations(&fresh);
+    let wrong = hostd_state::apply::invariants::violations(&fresh);
     assert!(wrong.is_empty(), "{wrong:?}");
 }
 
@@ -764,7 +765,7 @@ fn a_vm_gets_the_usual_cpu_model_that_its_host_offers_and_none_that_it_does_not(
             };
             let change = Command::VmUpdate {
                 vm: WEB,
-                update: change.into(),
+                update: change,
                 macs: vec![],
             };
             if cpu == Host || offered.contains(&cpu) {

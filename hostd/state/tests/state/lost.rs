@@ -5,7 +5,8 @@ use api::ids::HostId;
 use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmIntent, VmPhase, VmUpdate};
 use expect_test::expect;
-use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::{Command, Meta, Report, VmReport};
 use uuid::Uuid;
 
 use crate::common::{self, DB, HOST, ROOT, WEB, World, create, disk, observed, update, vm_spec};

@@ -4,8 +4,10 @@ use api::ids::{PoolDiskId, PoolId, TaskId};
 use api::pools::PoolKind;
 use api::tasks::TaskPhase;
 use api::units::Percent;
-use hostd_state::pools::lvm::{AddedDisk, DiskChange, DiskProgress, LvmChange};
-use hostd_state::{Command, Meta, Report, level};
+use hostd_state::apply::level;
+use hostd_state::records::pools::{AddedDisk, DiskChange};
+use hostd_state::transitions::pools::lvm::{DiskProgress, LvmChange};
+use hostd_state::{Command, Meta, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 

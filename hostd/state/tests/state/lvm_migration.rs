@@ -4,10 +4,13 @@ use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::migration::{EvacuationMethod, MigrationProgress};
 use api::pools::PoolStatus;
 use api::units::Millis;
-use hostd_state::space::{Storage, StorageChange};
-use hostd_state::vms::migration::{Duty, MigrationReport};
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Meta, Report, snapshot};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::apply::snapshot;
+use hostd_state::records::space::Storage;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
+use hostd_state::{Command, Meta, Report};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

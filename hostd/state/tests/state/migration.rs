@@ -7,8 +7,9 @@ use api::tasks::{TaskKind, TaskPhase};
 use api::units::{Mib, Millis};
 use api::vms::{VmCreate, VmExit};
 use expect_test::expect;
-use hostd_state::vms::migration::{Duty, MigrationReport};
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Command, Meta, VmReport};
 use serde_json::{from_value, json};
 
@@ -156,7 +157,7 @@ fn obstacles_are_refused_with_their_cause() {
 
     start(&mut world, BETA);
     let task = world.task();
-    let change = VmChange::AddDisk(disk("data").into());
+    let change = VmChange::AddDisk(disk("data"));
     let update = from_value(json!({"size": 128})).unwrap();
     for command in [
         migrate(&mut world, BETA),

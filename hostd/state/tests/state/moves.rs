@@ -5,11 +5,12 @@ use api::pools::{PoolCreate, PoolKind};
 use api::tasks::TaskPhase;
 use api::vms::{VmExit, VmUpdate};
 use api::volumes::{Cloning, VolumeMove};
-use hostd_state::moves::MoveReport::{
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::records::vms::snapshots::SnapshotAct::{Revert, Take};
+use hostd_state::transitions::moves::MoveReport::{
     self, CleanedUp, Starting, Synchronized, SynchronizedWithFirmware,
 };
-use hostd_state::space::{Measurement, Storage, StorageChange};
-use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{from_value, json};
 use uuid::Uuid;
@@ -24,7 +25,7 @@ const OTHER: VolumeId = VolumeId(Uuid::from_u128(791));
 
 /// Three hosts, a pool, and the stopped VM `web` with the local volume `root`.
 fn world(tpm: bool) -> World {
-    world_at(hostd_state::level::LEVEL, tpm)
+    world_at(hostd_state::apply::level::LEVEL, tpm)
 }
 
 fn world_at(level: u32, tpm: bool) -> World {

@@ -1,8 +1,9 @@
 //! Names are stored as typed, compared ignoring case, and withheld from older hosts.
 
 use api::vms::{VmCreate, VmUpdate};
-use hostd_state::level::needs;
-use hostd_state::{Command, Meta, snapshot};
+use hostd_state::apply::level::needs;
+use hostd_state::apply::snapshot;
+use hostd_state::{Command, Meta};
 
 use crate::common::*;
 

@@ -2,7 +2,7 @@
 
 use api::ids::NetworkId;
 use hostd_state::Command;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use serde_json::{Value, from_value, json};
 
 use crate::common::*;
@@ -166,7 +166,7 @@ fn a_running_nic_moves_only_to_a_ready_network_with_its_mtu() {
         change,
     };
     let add = plug(VmChange::AddNic {
-        spec: nic("lan").into(),
+        spec: nic("lan"),
         mac: mac.clone(),
     });
     let change = plug(VmChange::MoveNic {

@@ -1,8 +1,9 @@
 //! When lock revocation can be enabled, and when a host's NFS locks may be revoked.
 
 use api::pools::NfsServerKind::{self, Ganesha, Linux, Unknown};
-use hostd_state::edits::Edit;
-use hostd_state::pools::nfs_locks::{LockChange, NfsClient};
+use hostd_state::records::pools::nfs_locks::NfsClient;
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::pools::nfs_locks::LockChange;
 use hostd_state::{Command, Report, VmReport};
 use serde_json::{from_value, json};
 use uuid::Uuid;

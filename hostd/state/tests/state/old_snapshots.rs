@@ -3,8 +3,9 @@
 
 use crate::common::*;
 use api::users::Secret;
-use hostd_state::snapshot::{self, SnapshotError};
-use hostd_state::{Command, State, VmReport, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::apply::snapshot::{self, SnapshotError};
+use hostd_state::{Command, State, VmReport};
 
 /// A state that has something in every table.
 fn full() -> State {

@@ -6,7 +6,7 @@ use api::names::Ref;
 use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmPhase, VmUpdate};
 use expect_test::expect;
-use hostd_state::vms::order::PATIENCE;
+use hostd_state::transitions::vms::order::PATIENCE;
 use hostd_state::{Command, Report, VmReport, Want};
 use uuid::Uuid;
 

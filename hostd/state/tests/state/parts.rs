@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use api::ids::{HostId, VmId};
-use hostd_state::level::LEVEL;
+use hostd_state::State;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::apply::snapshot;
 use hostd_state::records::parts::Part;
-use hostd_state::{State, snapshot};
 use uuid::Uuid;
 
 use crate::common::three::{BETA, on_disks, runs, world};

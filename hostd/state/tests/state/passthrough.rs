@@ -7,7 +7,7 @@ use api::pci::{PciAddress, PciDevice};
 use api::units::Mib;
 use api::vms::*;
 use expect_test::expect;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, VmReport};
 
 fn at(slot: u8) -> PciAddress {
@@ -52,11 +52,7 @@ fn give(vm: VmId, slots: &[u8]) -> Command {
         ..VmUpdate::default()
     };
     let macs = Vec::new();
-    Command::VmUpdate {
-        vm,
-        update: update.into(),
-        macs,
-    }
+    Command::VmUpdate { vm, update, macs }
 }
 
 #[test]
@@ -93,7 +89,7 @@ fn a_vm_with_a_device_stays_where_it_is_and_as_it_is() {
         ..VmUpdate::default()
     };
     let (vm, update, macs) = (WEB, larger, Vec::new());
-    expect!["invalid: VM `web` uses PCI passthrough, which does not support memory hot-add | set `memory_max` equal to `memory`, or detach the PCI devices"].assert_eq(&world.refused(Command::VmUpdate { vm, update: update.into(), macs }));
+    expect!["invalid: VM `web` uses PCI passthrough, which does not support memory hot-add | set `memory_max` equal to `memory`, or detach the PCI devices"].assert_eq(&world.refused(Command::VmUpdate { vm, update, macs }));
     let start = world.start(WEB);
     world.ok(start);
     world.ok(observed(WEB, 1, VmReport::Running));

@@ -3,8 +3,8 @@
 use api::ids::PoolId;
 use api::pools::{HostPaths, PoolKind, PoolStatus};
 use hostd_state::Command;
-use hostd_state::edits::Edit;
-use hostd_state::space::StorageChange;
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::transitions::edits::Edit;
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

@@ -5,7 +5,7 @@ use api::ids::TaskId;
 use api::units::{Mib, Millis};
 use api::vms::{VmClone, VmExit, VmUpdate};
 use expect_test::{Expect, expect};
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, VmReport};
 use uuid::Uuid;
 
@@ -54,13 +54,13 @@ fn what_may_not_be_done_in_which_phase() {
             vm: DB,
             of: WEB,
             spec: VmClone {
+                new_disk_identities: false,
                 name: "db".parse().unwrap(),
                 snapshot: None,
                 host: None,
                 pool: None,
                 local: false,
-            }
-            .into(),
+            },
             volumes: vec![],
             macs: vec![],
         },
@@ -76,7 +76,7 @@ fn what_may_not_be_done_in_which_phase() {
             lines.push('\n');
         }
         // What the API shows as possible is what is possible.
-        let can = hostd_state::can::all(&world.state, world.vm(WEB));
+        let can = hostd_state::rules::can::all(&world.state, world.vm(WEB));
         // Whether it may move is up to its storage too: see `pools.rs` and `migration.rs`.
         let can = can
             .iter()

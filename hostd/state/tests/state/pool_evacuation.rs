@@ -4,11 +4,15 @@ use api::ids::{PoolId, TaskId, VolumeId};
 use api::pools::evacuation::{PoolContent, PoolEvacuate};
 use api::tasks::TaskPhase;
 use api::vms::VmExit;
-use hostd_state::moves::MoveReport::{self, CleanedUp, Failed, Starting, Synchronized};
-use hostd_state::pools::evacuation::EvacuationChange;
-use hostd_state::space::{Measurement, Storage, StorageChange};
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::apply::snapshot;
+use hostd_state::jobs::pool_evacuation::EvacuationChange;
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::moves::MoveReport::{
+    self, CleanedUp, Failed, Starting, Synchronized,
+};
+use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 
@@ -20,7 +24,7 @@ const SPARE: VolumeId = VolumeId(Uuid::from_u128(80));
 
 /// Pool `old` holds the unattached volume `spare`, and `root` of the stopped TPM VM `web`.
 fn world() -> World {
-    world_at(hostd_state::level::LEVEL)
+    world_at(hostd_state::apply::level::LEVEL)
 }
 
 fn world_at(level: u32) -> World {

@@ -6,7 +6,7 @@ use std::fs;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::volumes::VolumeMove;
 use expect_test::expect_file;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, Refused, Report, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;

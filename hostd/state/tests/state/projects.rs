@@ -4,8 +4,10 @@ use api::ErrorCode;
 use api::events::{ChangeOp, Noun};
 use api::ids::{NetworkId, ProjectId, TemplateId, VmId, VolumeId};
 use api::projects::ObjectKind;
-use hostd_state::projects::{ObjectId, ProjectChange, Restrictions};
-use hostd_state::{Applied, Command, Meta, Refused, Report, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::records::access::{ObjectId, Restrictions};
+use hostd_state::transitions::projects::ProjectChange;
+use hostd_state::{Applied, Command, Meta, Refused, Report};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

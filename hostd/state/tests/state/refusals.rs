@@ -201,7 +201,7 @@ fn what_a_vm_may_not_be() {
             Command::VmCreate {
                 vm: DB,
                 host: HostId(Uuid::nil()),
-                spec: vm_spec("db", 256).into(),
+                spec: vm_spec("db", 256),
                 macs: vec![],
             },
             expect![
@@ -316,8 +316,7 @@ fn a_boot_order_names_devices_of_the_vm() {
             disks,
             boot,
             ..VmUpdate::default()
-        }
-        .into(),
+        },
         macs: vec![],
     };
     let refused = world.refused(update(Some(vec![]), None));

@@ -5,8 +5,9 @@ use api::ids::{VmId, VolumeId};
 use api::vms::{VmCreate, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::expect;
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::{Command, Report, VmReport, Want, joining};
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::joining;
+use hostd_state::{Command, Report, VmReport, Want};
 use uuid::Uuid;
 
 use crate::common::three::*;

@@ -10,8 +10,10 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::{env, fs};
 
-use hostd_state::level::LEVEL;
-use hostd_state::{Command, Meta, State, can, snapshot};
+use hostd_state::apply::level::LEVEL;
+use hostd_state::apply::snapshot;
+use hostd_state::rules::can;
+use hostd_state::{Command, Meta, State};
 use sha2::{Digest, Sha256};
 
 use self::recorder::Recorder;

@@ -11,13 +11,15 @@ use api::tasks::TaskPhase;
 use api::units::{Mib, Percent};
 use api::users::Secret;
 use api::volumes::VolumePhase;
-use hostd_state::pools::replicated::monitors::{Quorum, next_change};
-use hostd_state::pools::replicated::plan::{self, Offer, Offers};
-use hostd_state::pools::replicated::recovery::{self, FoundDisk};
-use hostd_state::pools::replicated::{
-    CephHealth, CephKeys, DiskHealth, DiskPhase, Layout, ReplicationChange as Change, Stage,
+use hostd_state::records::pools::replicated::{
+    CephHealth, CephKeys, DiskHealth, DiskPhase, Layout, Stage,
 };
-use hostd_state::{Command, Report, placement};
+use hostd_state::rules::placement;
+use hostd_state::transitions::pools::replicated::ReplicationChange as Change;
+use hostd_state::transitions::pools::replicated::monitors::{Quorum, next_change};
+use hostd_state::transitions::pools::replicated::plan::{self, Offer, Offers};
+use hostd_state::transitions::pools::replicated::recovery::{self, FoundDisk};
+use hostd_state::{Command, Report};
 use proptest::prelude::*;
 use uuid::Uuid;
 

@@ -6,7 +6,7 @@ use api::tasks::TaskPhase;
 use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmUpdate};
 use expect_test::expect;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, VmReport};
 
 fn spec() -> VmCreate {

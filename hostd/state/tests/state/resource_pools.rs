@@ -11,10 +11,12 @@ use api::resource_pools::ResourcePoolSpec;
 use api::units::Mib;
 use api::vms::{VmCreate, VmUpdate};
 use expect_test::expect;
-use hostd_state::projects::{ObjectId, ProjectChange, Restrictions};
-use hostd_state::resource_pools::ResourcePoolChange;
-use hostd_state::vms::plug::VmChange;
-use hostd_state::{Command, Meta, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::records::access::{ObjectId, Restrictions};
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::transitions::projects::ProjectChange;
+use hostd_state::transitions::resource_pools::ResourcePoolChange;
+use hostd_state::{Command, Meta};
 use serde_json::{Value, json};
 use uuid::Uuid;
 

@@ -4,10 +4,11 @@ use api::risks::RiskKind::{self, LargeSnapshots, NoAgent, NoBackup, NoHa, OldSna
 use api::risks::{Risk, RiskUpdate};
 use api::units::Millis;
 use hostd_state::Command;
-use hostd_state::edits::Edit;
+use hostd_state::apply::command::storage::StorageChange;
 use hostd_state::jobs::schedules::ScheduleChange;
-use hostd_state::space::{Measurement, Storage, StorageChange};
-use hostd_state::vms::snapshots::SnapshotAct::{Delete, Take};
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Take};
+use hostd_state::transitions::edits::Edit;
 
 use crate::common::three::{self, DATA, NAS, on_disks, runs};
 use crate::common::*;

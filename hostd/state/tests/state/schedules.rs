@@ -7,12 +7,13 @@ use api::schedules::Schedule;
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind, UserUpdate};
 use api::vms::{VmCreate, VmExit, VmPhase};
-use hostd_state::backups::ZoneRules;
+use hostd_state::apply::snapshot;
 use hostd_state::jobs::schedules::ScheduleChange;
 use hostd_state::records::access::{GrantRecord, GrantScope};
+use hostd_state::records::backups::ZoneRules;
+use hostd_state::records::vms::snapshots::SnapshotAct::{Revert, Take};
 use hostd_state::transitions::access::AccessChange;
-use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
-use hostd_state::{Command, Meta, Report, VmReport, snapshot};
+use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

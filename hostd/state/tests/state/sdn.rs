@@ -1,7 +1,8 @@
 //! NIC security across cluster levels, and the placement of OVN's central services.
 
-use hostd_state::sdn::SdnChange;
-use hostd_state::{Command, snapshot};
+use hostd_state::Command;
+use hostd_state::apply::snapshot;
+use hostd_state::transitions::sdn::SdnChange;
 use serde_json::{from_value, json};
 
 use crate::common::three::{self, BETA, GAMMA};

@@ -6,9 +6,10 @@ use api::events::{ChangeOp, Noun};
 use api::failover::START_ROWS_MAX;
 use api::ids::{HostId, VmId};
 use api::units::Millis;
-use hostd_state::images::ImageCopy;
-use hostd_state::vms::order::PATIENCE;
-use hostd_state::{Command, Meta, State, VmRecord, Want, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::records::images::ImageCopy;
+use hostd_state::transitions::vms::order::PATIENCE;
+use hostd_state::{Command, Meta, State, VmRecord, Want};
 use proptest::prelude::*;
 use uuid::Uuid;
 

@@ -1,8 +1,9 @@
-//! The settings generated from the table in `api::vm_settings!`.
+//! The settings generated from the table in `api::vm_table!`.
 
 use api::vms::{VmClone, VmCreate, VmUpdate};
-use hostd_state::level::needs;
-use hostd_state::{Command, Meta, snapshot};
+use hostd_state::apply::level::needs;
+use hostd_state::apply::snapshot;
+use hostd_state::{Command, Meta};
 use serde_json::{Value, json};
 
 use crate::common::*;
@@ -81,13 +82,13 @@ fn a_clone_inherits_the_settings() {
         vm: DB,
         of: WEB,
         spec: VmClone {
+            new_disk_identities: false,
             name: name("db"),
             snapshot: None,
             host: None,
             pool: None,
             local: false,
-        }
-        .into(),
+        },
         volumes: vec![],
         macs: vec![],
     });

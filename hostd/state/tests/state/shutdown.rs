@@ -9,8 +9,10 @@ use api::shutdown::ShutdownRequest;
 use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmPhase};
 use expect_test::expect;
-use hostd_state::shutdown::{Duty, PATIENCE, ShutdownChange};
-use hostd_state::{Command, Meta, StopMode, VmReport, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::jobs::shutdown::{Duty, ShutdownChange};
+use hostd_state::records::cluster::PATIENCE;
+use hostd_state::{Command, Meta, StopMode, VmReport};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -348,7 +350,7 @@ proptest! {
         for ((meta, command), step) in sequence.into_iter().zip(steps) {
             let command = generated::at(&world.state, command);
             let _ = world.apply_with(meta, command);
-            let report = |host: &hostd_state::hosts::HostRecord| {
+            let report = |host: &hostd_state::records::hosts::HostRecord| {
                 Some(released(host.id, host.boot_id.as_deref()?))
             };
             let commands: Vec<Command> = match step {

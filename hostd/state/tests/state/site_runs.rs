@@ -7,10 +7,11 @@ use api::recovery_plans::RecoveryKind::{Failback, Failover, PlannedFailover, Tes
 use api::recovery_plans::RecoveryPhase::*;
 use api::recovery_plans::*;
 use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};
-use api::tasks::TaskPhase;
+use api::tasks::{TaskKind, TaskPhase};
 use api::units::Mib;
 use api::vms::VmPhase;
-use hostd_state::sites::*;
+use hostd_state::jobs::sites::*;
+use hostd_state::records::sites::*;
 use hostd_state::{Command, Report, VmReport};
 
 use crate::common::*;
@@ -224,7 +225,13 @@ fn a_failover_maps_addresses_and_starts_the_groups_in_order() {
     assert_eq!(world.state.agents_unheard(HOST), [(db, 1)]);
     world.ok(observed(db, 1, VmReport::AgentAnswered));
     world.ok(observed(web, 1, VmReport::Running));
-    assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
+    let view = world.state.task_view(world.state.task(task).unwrap());
+    assert_eq!(
+        (view.kind, view.phase),
+        (TaskKind::RecoveryRun, TaskPhase::Succeeded)
+    );
+    let entry = world.state.timeline().find(|it| it.task == Some(task));
+    assert_eq!(entry.unwrap().title, "Recovery plan completed");
 }
 
 #[test]

@@ -5,11 +5,13 @@ use api::names::Ref;
 use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};
 use api::users::Secret;
 use api::vms::{VmExit, VmPhase, VmUpdate};
-use hostd_state::backups::{BackupChange, DAMAGED, JobReport, JobResult, Stored, Work};
-use hostd_state::sites::{
-    NewSite, PointRequest, ReplicaRecord, ReplicaStatus, SiteAccess, SiteChange, SiteStatus,
+use hostd_state::jobs::backups::{BackupChange, JobReport, JobResult};
+use hostd_state::jobs::sites::{NewSite, SiteChange};
+use hostd_state::records::backups::{DAMAGED, Stored, Work};
+use hostd_state::records::sites::{
+    PointRequest, ReplicaRecord, ReplicaStatus, SiteAccess, SiteStatus,
 };
-use hostd_state::vms::Want;
+use hostd_state::records::vms::Want;
 use hostd_state::{Command, Meta, VmReport};
 use uuid::Uuid;
 

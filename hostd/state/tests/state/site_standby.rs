@@ -12,13 +12,16 @@ use api::units::{Mib, Millis};
 use api::users::Secret;
 use api::vms::{VmCreate, VmPhase};
 use api::volumes::VolumePhase;
-use hostd_state::backups::*;
-use hostd_state::exports::Subject;
-use hostd_state::sites::*;
-use hostd_state::space::StorageChange;
-use hostd_state::vms::snapshots::SnapshotAct;
-use hostd_state::volumes::on_demand::CopyReport;
-use hostd_state::volumes::refresh::RefreshReport;
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::jobs::backups::*;
+use hostd_state::jobs::exports::Subject;
+use hostd_state::jobs::sites::*;
+use hostd_state::records::backups::*;
+use hostd_state::records::feature::FLOOR;
+use hostd_state::records::sites::*;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::volumes::on_demand::CopyReport;
+use hostd_state::transitions::volumes::refresh::RefreshReport;
 use hostd_state::{Command, Meta, Report};
 use uuid::Uuid;
 
@@ -90,7 +93,7 @@ pub fn settle(world: &mut World) {
 
 /// Pairs with a quota of 1 GiB and a retention lock of three hours.
 pub fn paired(world: World) -> World {
-    paired_at_level(world, hostd_state::level::LEVEL)
+    paired_at_level(world, hostd_state::apply::level::LEVEL)
 }
 
 fn paired_at_level(mut world: World, level: u32) -> World {
@@ -145,7 +148,7 @@ fn source() -> World {
 pub fn contents(sizes: &[u64]) -> Contents {
     let world = source();
     let (mut contents, _) = (world.state.backup_contents(world.vm(WEB), world.at)).unwrap();
-    contents.config.disks = vec![disk("root").into(); sizes.len()];
+    contents.config.disks = vec![disk("root"); sizes.len()];
     contents.disks = vec![contents.disks[0].clone(); sizes.len()];
     for (disk, size) in contents.disks.iter_mut().zip(sizes) {
         disk.size = Mib(*size);
@@ -192,6 +195,29 @@ fn offer(world: &mut World, keys: &[VmId], number: u64) {
         },
     };
     change(world, status);
+}
+
+#[test]
+fn no_point_is_sent_to_a_site_below_the_floor() {
+    let mut world = paired(World::furnished());
+    let site = world.state.site(SITE).unwrap().clone();
+    for (level, is_refused) in [(None, true), (Some(FLOOR - 1), true), (Some(FLOOR), false)] {
+        let status = SiteChange::Status {
+            site: SITE,
+            asked_revision: world.state.revision(),
+            status: SiteStatus {
+                is_pruning: false,
+                level,
+                vms: Vec::new(),
+            },
+        };
+        change(&mut world, status);
+        assert_eq!(
+            world.state.check_site_version(site.outbound).is_err(),
+            is_refused
+        );
+        assert_eq!(world.state.check_site_version(site.inbound), Ok(()));
+    }
 }
 
 fn receive(world: &mut World, number: u64, sizes: &[u64]) {

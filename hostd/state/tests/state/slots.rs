@@ -5,7 +5,7 @@ use api::ids::{TaskId, VolumeId};
 use api::vms::{BootSpec, CdromSpec, VmCreate, VmUpdate};
 use expect_test::expect;
 use hostd_state::Command;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use uuid::Uuid;
 
 #[test]
@@ -39,7 +39,7 @@ fn a_vm_has_no_more_devices_than_slots() {
     let plug = Command::VmPlug {
         vm: DB,
         task: TaskId(Uuid::from_u128(91)),
-        change: VmChange::AddDisk(disks[2].clone().into()),
+        change: VmChange::AddDisk(disks[2].clone()),
     };
     assert!(world.refused(plug.clone()).starts_with("invalid"));
     // Without the display there is room.

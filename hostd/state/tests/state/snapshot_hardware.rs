@@ -5,9 +5,9 @@ use api::snapshots::SnapshotRevert;
 use api::tasks::TaskPhase;
 use api::units::Mib;
 use api::vms::*;
-use hostd_state::edits::Edit;
 use hostd_state::records::Problem;
-use hostd_state::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
+use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
+use hostd_state::transitions::edits::Edit;
 use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
@@ -162,7 +162,7 @@ fn a_revert_ends_a_quarantine_only_on_request() {
     for mac in [Some("52:54:00:00:06:00"), None] {
         let mut world = web();
         let spec = from_value(json!({"name": "quarantine", "rules": []})).unwrap();
-        let change = hostd_state::sdn::SdnChange::GroupCreate {
+        let change = hostd_state::transitions::sdn::SdnChange::GroupCreate {
             id: QUARANTINE,
             spec,
         };
@@ -388,7 +388,7 @@ fn a_detached_volume_of_a_running_vm_can_be_exported_except_during_its_merge() {
     let start = world.start(WEB);
     world.ok(start);
     world.ok(observed(WEB, 1, VmReport::Running));
-    let subject = hostd_state::exports::Subject::Volume(ROOT);
+    let subject = hostd_state::jobs::exports::Subject::Volume(ROOT);
     assert!(world.state.export_source(subject).is_ok());
     let delete = world.snapshot(Delete, "a");
     world.ok(delete);

@@ -9,9 +9,9 @@ use api::units::Mib;
 use api::vms::*;
 use api::volumes::VolumeUpdate;
 use expect_test::expect;
-use hostd_state::projects::Restrictions;
-use hostd_state::vms::plug::VmChange;
-use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
+use hostd_state::records::access::Restrictions;
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::records::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
 use hostd_state::{Command, Meta, Report, VmReport};
 
 impl World {

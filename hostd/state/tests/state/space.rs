@@ -8,10 +8,13 @@ use api::units::Mib;
 use api::vms::{VmExit, VmPhase};
 use api::volumes::VolumePhase;
 use expect_test::expect;
-use hostd_state::space::{Measurement, Storage, StorageChange};
-use hostd_state::vms::migration::{Duty, MigrationReport};
-use hostd_state::vms::snapshots::SnapshotAct::{Revert, Take};
-use hostd_state::{Command, Report, VmReport, snapshot};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::apply::snapshot;
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::records::vms::snapshots::SnapshotAct::{Revert, Take};
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
+use hostd_state::{Command, Report, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

@@ -3,11 +3,14 @@
 use api::ids::{PoolId, VolumeId};
 use api::survey::{FindingKind, FindingSelect};
 use api::units::Mib;
-use hostd_state::moves::mark::{MoveMark, UNFINISHED};
-use hostd_state::space::Storage;
-use hostd_state::survey::{FoundVolume, Listing, SurveyChange};
-use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
-use hostd_state::{Command, Meta, Report, joining};
+use hostd_state::jobs::survey::SurveyChange;
+use hostd_state::records::space::Storage;
+use hostd_state::records::survey::{FoundVolume, Listing};
+use hostd_state::records::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::joining;
+use hostd_state::transitions::moves::mark::UNFINISHED;
+use hostd_state::{Command, Meta, Report};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 

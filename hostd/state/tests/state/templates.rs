@@ -10,9 +10,10 @@ use api::tasks::TaskKind;
 use api::templates::{TemplateCreate, TemplateDeploy, TemplatePhase};
 use api::users::Secret;
 use api::vms::*;
-use hostd_state::sdn::SdnChange;
-use hostd_state::templates::{DeployedIds, TemplateChange};
-use hostd_state::{Command, snapshot};
+use hostd_state::Command;
+use hostd_state::apply::snapshot;
+use hostd_state::transitions::sdn::SdnChange;
+use hostd_state::transitions::templates::{DeployedIds, TemplateChange};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 
@@ -67,16 +68,13 @@ fn capturing() -> World {
     world.ok(change(TemplateChange::Create {
         task,
         host: HOST,
-        spec: Box::new(
-            TemplateCreate {
-                name: name("golden"),
-                vm: Some(by_name("web")),
-                image: None,
-                disk_size: None,
-                settings: VmUpdate::default(),
-            }
-            .into(),
-        ),
+        spec: Box::new(TemplateCreate {
+            name: name("golden"),
+            vm: Some(by_name("web")),
+            image: None,
+            disk_size: None,
+            settings: VmUpdate::default(),
+        }),
         images: vec![IMAGE],
         macs: vec!["52:54:00:70:00:00".into()],
     }));
@@ -94,14 +92,11 @@ fn deploy(world: &mut World, count: u32, cloud_init: CloudInit) -> Command {
     };
     change(TemplateChange::Deploy {
         host: HOST,
-        spec: Box::new(
-            TemplateDeploy {
-                count: Some(count),
-                cloud_init: Some(cloud_init),
-                ..TemplateDeploy::new(name("app"))
-            }
-            .into(),
-        ),
+        spec: Box::new(TemplateDeploy {
+            count: Some(count),
+            cloud_init: Some(cloud_init),
+            ..TemplateDeploy::new(name("app"))
+        }),
         vms: (0..count).map(ids).collect(),
     })
 }
@@ -408,7 +403,7 @@ fn a_running_vm_becomes_a_template_through_a_clone_that_is_then_deleted() {
         finish_snapshot_work(&mut world);
         assert!(!world.state.awaits_clone(&capture));
         if case == "added disk" {
-            let change = hostd_state::vms::plug::VmChange::AddDisk(disk("root").into());
+            let change = hostd_state::records::vms::changes::VmChange::AddDisk(disk("root"));
             let task = world.task();
             world.ok(Command::VmPlug { vm, task, change });
             world.ok(captured());
@@ -449,7 +444,7 @@ fn a_template_cannot_be_deleted_while_its_clone_is_copied() {
 
 #[test]
 fn a_recovery_keeps_the_temporary_clone_and_names_it() {
-    let (mut world, request) = from_running(hostd_state::level::LEVEL);
+    let (mut world, request) = from_running(hostd_state::apply::level::LEVEL);
     world.ok(request);
     finish_snapshot_work(&mut world);
     (world.state.found(HOST, &hostd_state::Meta::host(world.at))).unwrap();

@@ -4,8 +4,9 @@ use api::ErrorCode;
 use api::ids::{AuditId, HostId, JoinTokenId, TokenId, UserId};
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind, UserUpdate};
-use hostd_state::tokens::TokenChange;
-use hostd_state::{Command, Meta, snapshot};
+use hostd_state::apply::snapshot;
+use hostd_state::transitions::tokens::TokenChange;
+use hostd_state::{Command, Meta};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 

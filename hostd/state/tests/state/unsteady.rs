@@ -4,7 +4,7 @@ use api::ids::{HostId, VmId};
 use api::names::Ref;
 use api::vms::VmCreate;
 use expect_test::expect;
-use hostd_state::unsteady::PROVEN;
+use hostd_state::transitions::unsteady::PROVEN;
 use hostd_state::{Command, Report, VmReport};
 use uuid::Uuid;
 

@@ -3,7 +3,7 @@
 use api::units::Percent;
 use api::verification::{VerificationCheck, VerificationRequest, VerificationResult};
 use hostd_state::Command;
-use hostd_state::verification::VerificationChange;
+use hostd_state::jobs::verification::VerificationChange;
 
 use crate::common::*;
 

@@ -2,7 +2,7 @@
 
 use api::ids::HostId;
 use api::vms::VmExit;
-use hostd_state::edits::Edit;
+use hostd_state::transitions::edits::Edit;
 use hostd_state::{Command, VmReport};
 use serde_json::{Value, json};
 

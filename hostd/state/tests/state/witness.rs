@@ -8,10 +8,11 @@ use api::pools::PoolPhase;
 use api::units::{Mib, Millis};
 use api::users::Secret;
 use api::vms::{VmCreate, VmPhase};
-use hostd_state::backups::BackupChange;
-use hostd_state::edits::Edit;
-use hostd_state::pools::datastore::DatastoreChange;
-use hostd_state::{Command, Meta, Report, VmReport, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::jobs::backups::BackupChange;
+use hostd_state::transitions::edits::Edit;
+use hostd_state::transitions::pools::datastore::DatastoreChange;
+use hostd_state::{Command, Meta, Report, VmReport};
 use serde_json::{Value, from_value, json};
 use uuid::Uuid;
 

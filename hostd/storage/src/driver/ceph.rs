@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{CephRbd, PoolStatus};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 use serde_json::{Value, json};
 
 use super::program::{self, QUICK, allow};
@@ -556,7 +556,7 @@ mod tests {
         fn owns(&self, _: Object) -> bool {
             false
         }
-        fn luns(&self) -> Vec<(hostd_state::pools::luns::LunBinding, bool)> {
+        fn luns(&self) -> Vec<(hostd_state::records::pools::LunBinding, bool)> {
             Vec::new()
         }
         fn ceph_settings(&self) -> Option<CephRbd> {

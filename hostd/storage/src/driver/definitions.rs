@@ -22,7 +22,7 @@ pub type Reader<'a> = Box<dyn Fn(VolumeId) -> io::Result<Option<Vec<u8>>> + 'a>;
 /// Receives an untrusted definition, with its pool and volume.
 pub type Visitor<'a> = &'a mut dyn FnMut(PoolId, VolumeId, &[u8]);
 
-/// Stored [definitions](hostd_state::backups::Definition). Other calls may run meanwhile.
+/// Stored [definitions](hostd_state::jobs::backups::Definition). Other calls may run meanwhile.
 pub trait Definitions {
     /// Prepares to read definitions, with a constant number of process launches.
     fn read_definitions(&self) -> Result<Reader<'_>>;

@@ -6,8 +6,8 @@ use std::io;
 use api::ids::{ImageId, VolumeId};
 use api::pools::PoolStatus;
 use api::units::Percent;
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 use vmm::disk::qcow2::Format;
 
 use super::{Access, Chains, Definitions, DriverError, Fill, Object, PoolDriver, Result, Snapshot};

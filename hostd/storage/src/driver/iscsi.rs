@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
 use api::ids::{HostId, VolumeId};
 use api::pools::{HostPaths, Iscsi, Lun, PoolStatus};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::pools::luns::LunBinding;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::pools::LunBinding;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use self::maps::Findings;

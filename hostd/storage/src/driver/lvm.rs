@@ -21,8 +21,9 @@ use std::time::{Duration, Instant};
 
 use api::ids::{PoolId, VolumeId};
 use api::pools::{LvmThin, PoolStatus};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::pools::lvm::{DiskChange, DiskProgress};
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::pools::DiskChange;
+use hostd_state::transitions::pools::lvm::DiskProgress;
 use hostd_sys::{Roots, engines, text};
 use rustix::fs::OFlags;
 use serde::Deserialize;

@@ -16,10 +16,11 @@ use std::sync::Arc;
 use api::ids::{HostId, VmId, VolumeId};
 use api::pools::{CephRbd, HostPaths, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
-use hostd_state::encryption::{InvalidLabel, KeyLabel};
-use hostd_state::moves::mark::MoveMark;
-use hostd_state::pools::luns::LunBinding;
-use hostd_state::pools::lvm::{DiskChange, DiskProgress};
+use hostd_state::records::encryption::{InvalidLabel, KeyLabel};
+use hostd_state::records::pools::DiskChange;
+use hostd_state::records::pools::LunBinding;
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::pools::lvm::DiskProgress;
 use hostd_sys::fault;
 
 use self::shared_lun::cluster::{Cluster, Datastore};

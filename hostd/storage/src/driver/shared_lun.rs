@@ -20,8 +20,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{HostPaths, Lun, PoolStatus, SharedLun};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 
 use self::cluster::{Cluster, Datastore};
 use super::san::San;

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use api::ids::VolumeId;
 use api::pools::PoolStatus;
-use hostd_state::encryption::KeyLabel;
+use hostd_state::records::encryption::KeyLabel;
 
 use super::{Access, Fill, Object, PoolDriver, Result};
 

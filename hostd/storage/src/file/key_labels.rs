@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use api::ids::VolumeId;
-use hostd_state::encryption::KeyLabel;
+use hostd_state::records::encryption::KeyLabel;
 
 use super::unfinished::{new_file, unfinished};
 use super::{FileVolumes, sync_folder};

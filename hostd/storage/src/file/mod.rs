@@ -27,7 +27,7 @@ use api::folders::VolumeKind;
 use api::ids::{ImageId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};

@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use api::ids::VolumeId;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::volumes::moves::MoveMark;
 
 use super::{FileVolumes, remove_durably, sync_folder};
 use crate::driver::Result;

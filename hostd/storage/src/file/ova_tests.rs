@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::ids::{ImageId, VolumeId};
 use api::images::ImageFormat;
 use api::units::Percent;
-use hostd_state::volumes::ImagePart;
+use hostd_state::records::volumes::ImagePart;
 use tokio::sync::watch;
 
 use super::FileVolumes;

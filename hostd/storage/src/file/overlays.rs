@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use vmm::disk::qcow2::{self, Below, Format};
 
 use crate::convert::Job;

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use api::ids::ImageId;
-use hostd_state::volumes::ImagePart;
+use hostd_state::records::volumes::ImagePart;
 use sha2::{Digest, Sha256};
 use vmm::disk::content::ImageFormat;
 

@@ -477,7 +477,7 @@ impl Images for FileImages {
         &self,
         image: ImageId,
         ova: ImageId,
-        part: hostd_state::volumes::ImagePart,
+        part: hostd_state::records::volumes::ImagePart,
         promise: Promise,
     ) -> Result<(), Fault> {
         let store = self.clone();

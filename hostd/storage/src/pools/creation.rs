@@ -7,7 +7,7 @@ use std::fs::File;
 
 use api::folders::VolumeKind;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 
 use super::HostVolumes;
 use super::device_layers::{create_written, device_layers};

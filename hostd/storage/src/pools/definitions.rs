@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use api::ids::{PoolId, VolumeId};
 use api::stored_vms::OtherPool;
 use hostd_state::Fault;
-use hostd_state::backups::Definition;
-use hostd_state::backups::definition::Unreadable;
+use hostd_state::jobs::backups::Definition;
+use hostd_state::jobs::backups::definition::Unreadable;
 use vmm::disk::checkpoints::{CheckpointId, NewCheckpoint};
 
 use super::HostVolumes;

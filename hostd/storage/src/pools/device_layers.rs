@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use api::ids::{ImageId, PoolId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 use tracing::info;
 use vmm::crypt::Key;
 use vmm::disk::qcow2::Format;

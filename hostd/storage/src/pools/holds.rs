@@ -1,4 +1,4 @@
-//! The evidence on storage for which a volume is [held](hostd_state::volumes::held).
+//! The evidence on storage for which a volume is [held](hostd_state::transitions::volumes::held).
 //!
 //! A LUN of an iSCSI pool has no room for a key label or a mark, so its contents are the evidence.
 //! With a wrong key, with none for ciphertext or with one for plaintext, every written sector reads
@@ -6,9 +6,9 @@
 
 use api::ids::{PoolId, VolumeId};
 use api::pools::{PoolPhase, Reach};
-use hostd_state::moves::mark::MoveMark;
-use hostd_state::volumes::held::UNCONFIRMED;
-use hostd_state::{Fault, Feature};
+use hostd_state::Fault;
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::volumes::held::UNCONFIRMED;
 use hostd_sys::fault;
 
 use super::HostVolumes;
@@ -111,10 +111,7 @@ impl HostVolumes {
     pub(super) async fn check_imported_lun(&self, volume: VolumeId) -> Result<(), Fault> {
         let is_imported = self.places.query(|state| {
             let mut luns = state.pool(state.volume(volume)?.pool?)?.luns.iter();
-            Some(
-                state.has(Feature::HeldVolumes)
-                    && luns.any(|it| it.volume == volume && it.imported),
-            )
+            Some(luns.any(|it| it.volume == volume && it.imported))
         });
         match is_imported == Some(true) && self.sample(volume).await? == Contents::Random {
             true => Err(unreadable()),

@@ -8,7 +8,8 @@ use api::ids::{PoolId, VolumeId};
 use api::pools::PoolKind;
 use api::volumes::VolumePhase;
 use hostd_state::Fault;
-use hostd_state::encryption::{DataKeyId, EncryptionChange, KeyLabel, KeyOwner};
+use hostd_state::records::encryption::{DataKeyId, KeyLabel, KeyOwner};
+use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_sys::fault;
 use vmm::crypt::Key;
 

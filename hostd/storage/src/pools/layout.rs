@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use api::ids::{PoolId, VolumeId};
 use api::units::Bytes;
 use hostd_state::Fault;
-use hostd_state::files::Files;
+use hostd_state::records::files::Files;
 use hostd_sys::fault;
 use vmm::disk::qcow2::Format;
 

@@ -1,4 +1,4 @@
-//! Lists what a storage holds for the [survey](hostd_state::survey), and deletes unknown data.
+//! Lists what a storage holds for the [survey](hostd_state::jobs::survey), and deletes unknown data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,9 +8,9 @@ use api::ids::{ImageId, VmId, VolumeId};
 use api::units::Mib;
 use futures_util::future::join_all;
 use hostd_state::Fault;
-use hostd_state::pools::datastore::RecoveredVolume;
-use hostd_state::space::Storage;
-use hostd_state::survey::{Data, Deletion, FoundState, FoundVolume, Listing};
+use hostd_state::records::space::Storage;
+use hostd_state::records::survey::{Data, Deletion, FoundState, FoundVolume, Listing};
+use hostd_state::transitions::pools::datastore::RecoveredVolume;
 use vmm::disk::qcow2::Format;
 
 use super::HostVolumes;

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::ids::{PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
-use hostd_state::encryption::EncryptionChange;
-use hostd_state::moves::mark::MoveMark;
-use hostd_state::pools::lvm::DiskProgress;
-use hostd_state::space::Storage;
-use hostd_state::survey::{Deletion, Listing};
+use hostd_state::records::space::Storage;
+use hostd_state::records::survey::{Deletion, Listing};
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::encryption::EncryptionChange;
+use hostd_state::transitions::pools::lvm::DiskProgress;
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use vmm::disk::watermarks::DeviceUse;
@@ -51,7 +51,7 @@ mod volumes;
 mod write_rates;
 
 pub use device_layers::GrowingDisk;
-pub use hostd_state::intents::VOLUME_CHANGED;
+pub use hostd_state::transitions::intents::VOLUME_CHANGED;
 pub use survey::Survey;
 
 /// The shared pools of a host.
@@ -138,7 +138,7 @@ pub trait Pools: Send + Sync + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// Why an unseen volume must be [held](hostd_state::volumes::held), if it must. Only reads.
+    /// Why an unseen volume must be [held](hostd_state::transitions::volumes::held), if it must. Only reads.
     fn find_hold(
         &self,
         _volume: VolumeId,

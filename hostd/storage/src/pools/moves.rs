@@ -7,8 +7,9 @@ use std::fs::File;
 use api::ids::{PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
-use hostd_state::encryption::alternate_id;
-use hostd_state::moves::mark::{MoveMark, UNFINISHED};
+use hostd_state::records::encryption::alternate_id;
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::moves::mark::UNFINISHED;
 use tracing::warn;
 use vmm::crypt::Key;
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use api::ids::{TaskId, VmId, VolumeId};
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Fault, State};
 use tracing::warn;
 

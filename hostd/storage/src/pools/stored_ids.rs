@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use api::ids::VolumeId;
 use hostd_state::Fault;
-use hostd_state::encryption::alternate_id;
+use hostd_state::records::encryption::alternate_id;
 use hostd_sys::fault;
 
 use super::{HostVolumes, Places};

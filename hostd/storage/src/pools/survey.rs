@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::ids::{PoolId, VmId, VolumeId};
 use api::space::OVERCOMMIT_PERCENT_MIN;
-use hostd_state::space::Measurement;
+use hostd_state::records::space::Measurement;
 use hostd_state::{Fault, State};
 
 use super::pool::Pool;

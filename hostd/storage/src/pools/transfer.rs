@@ -9,9 +9,9 @@ use std::fs::File;
 
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::volumes::VolumeRecord;
-use hostd_state::{Fault, Feature, State, VmRecord};
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::records::volumes::VolumeRecord;
+use hostd_state::{Fault, State, VmRecord};
 use hostd_sys::fault;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
@@ -103,15 +103,13 @@ pub(crate) struct UnknownSnapshots {
 
 impl VmFiles {
     /// Lists the files of `vm` that a migration transfers, which exclude a suspended VM's memory.
-    pub fn of(state: &State, vm: &VmRecord) -> Self {
-        // Both hosts of a migration must list the same files.
-        let disks = vm.disks.iter().filter(|_| state.has(Feature::HeldVolumes));
+    pub fn of(vm: &VmRecord) -> Self {
         Self {
             vm: vm.id,
             snapshots: vm.snapshots.taken.iter().map(|it| it.number).collect(),
             suspended: None,
             key_label: true,
-            copies: disks.map(|it| it.volume).collect(),
+            copies: vm.disks.iter().map(|it| it.volume).collect(),
             part: VmFilesPart::All,
             dropped: Vec::new(),
         }
@@ -148,7 +146,7 @@ impl TransferPlan {
         let keys = state.encryption();
         let files = || VmFiles {
             key_label: keys.current.is_some() || !keys.data_keys.is_empty(),
-            ..VmFiles::of(state, record)
+            ..VmFiles::of(record)
         };
         let mut plan = Self {
             vm,
@@ -287,15 +285,12 @@ impl HostVolumes {
         plan.entries(&self.own)
     }
 
-    /// The stored snapshots that the state lacks, if the destination can receive them.
+    /// The stored snapshots that the state lacks.
     async fn unknown_snapshots(
         &self,
         store: &Store,
         files: &VmFiles,
     ) -> Result<UnknownSnapshots, Fault> {
-        if self.places.query(|it| Some(it.has(Feature::Survey))) != Some(true) {
-            return Ok(UnknownSnapshots::default());
-        }
         let files = files.clone();
         store.work(move |it| it.unknown_snapshots(&files)).await
     }
@@ -312,22 +307,6 @@ impl HostVolumes {
         };
         let work = self.with_vm_key(vm, move |home| work(home, open))?;
         store.ask(work).await
-    }
-
-    /// Saves a state of the VM that an incoming migration would replace. From
-    /// [`Feature::FilesLocation`] on, the cluster knows of such a state and refuses the migration.
-    async fn save_stray_state(&self, plan: &TransferPlan) -> Result<(), Fault> {
-        let (vm, host) = (plan.vm, self.place.host);
-        let is_unexpected = self.places.query(|state| {
-            let record = state.vm(vm)?;
-            let is_known = record.host == host || record.migrations.stale_hosts.contains_key(&host);
-            Some(!is_known && !state.has(Feature::FilesLocation))
-        });
-        if plan.vm_files.is_none() || is_unexpected != Some(true) {
-            return Ok(());
-        }
-        let pool = self.own.clone();
-        blocking(move || pool.set_firmware_aside(vm)).await
     }
 
     /// Removes the plan's files except the base images.
@@ -396,7 +375,6 @@ impl Transfers for HostVolumes {
         plan: &TransferPlan,
         from: &mut (impl AsyncRead + Unpin + Send),
     ) -> Result<(), Fault> {
-        self.save_stray_state(plan).await?;
         self.remove_private(plan).await?;
         for files in &plan.volumes {
             self.prepare_label(files.volume).await?;

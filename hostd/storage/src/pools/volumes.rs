@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use api::ids::{ImageId, VmId, VolumeId};
 use futures_util::future::join_all;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::records::encryption::KeyOwner;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 use vmm::crypt::Key;
 
 use super::layout::Purpose;
@@ -131,7 +131,7 @@ impl Volumes for HostVolumes {
     async fn refresh_vm_key(
         &self,
         vm: VmId,
-    ) -> Result<Option<hostd_state::encryption::KeyLabel>, Fault> {
+    ) -> Result<Option<hostd_state::records::encryption::KeyLabel>, Fault> {
         self.in_home(vm, Need::Existing, |home| home.refresh_label())
             .await
     }

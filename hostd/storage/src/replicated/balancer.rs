@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use api::pools::replicated::FailureDomain;
-use hostd_state::pools::replicated::{Desired, DiskPhase, DiskRecord};
+use hostd_state::records::pools::replicated::{Desired, DiskPhase, DiskRecord};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tracing::info;

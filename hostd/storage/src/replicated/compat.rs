@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-use hostd_state::pools::replicated::recovery::Label;
-use hostd_state::pools::replicated::{data_bytes, metadata_bytes};
+use hostd_state::records::pools::replicated::{data_bytes, metadata_bytes};
+use hostd_state::transitions::pools::replicated::recovery::Label;
 use serde_json::Value;
 
 use super::{label, partitions};

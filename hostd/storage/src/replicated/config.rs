@@ -5,7 +5,7 @@ use std::path::Path;
 
 use api::users::Secret;
 use base64::Engine as _;
-use hostd_state::pools::replicated::{CephKeys, Desired, RBD_POOL};
+use hostd_state::records::pools::replicated::{CephKeys, Desired, RBD_POOL};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::CephEngine;
@@ -181,7 +181,7 @@ impl CephEngine {
 #[cfg(test)]
 mod tests {
     use api::pools::replicated::COPIES;
-    use hostd_state::pools::replicated::DISKS_MAX;
+    use hostd_state::records::pools::replicated::DISKS_MAX;
 
     use super::OPTIONS;
     use crate::replicated::configure::GROUPS_PER_OSD;

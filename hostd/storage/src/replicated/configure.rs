@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use api::ids::HostId;
 use api::names::Name;
 use api::pools::replicated::{COPIES, COPIES_MIN, FailureDomain};
-use hostd_state::pools::replicated::{Desired, DiskPhase, DiskRecord, RBD_POOL, Stage, data_bytes};
+use hostd_state::records::pools::replicated::{
+    Desired, DiskPhase, DiskRecord, RBD_POOL, Stage, data_bytes,
+};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 

@@ -6,12 +6,12 @@ use std::time::Instant;
 use api::ids::{HostId, PoolDiskId, VolumeId};
 use api::names::Name;
 use api::units::Mib;
-use hostd_state::encryption::alternate_id;
-use hostd_state::moves::mark::MoveMark;
-use hostd_state::pools::replicated::recovery::RecoveredVolume;
-use hostd_state::pools::replicated::{
-    Desired, DiskPhase, RBD_POOL, ReplicationChange, Stage, monitors,
-};
+use hostd_state::records::encryption::alternate_id;
+use hostd_state::records::pools::replicated::{Desired, DiskPhase, RBD_POOL, Stage};
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_state::transitions::pools::replicated::ReplicationChange;
+use hostd_state::transitions::pools::replicated::monitors;
+use hostd_state::transitions::pools::replicated::recovery::RecoveredVolume;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tracing::{info, warn};

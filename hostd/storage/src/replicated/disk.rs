@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::{FileExt, symlink};
 
 use api::ids::PoolDiskId;
-use hostd_state::pools::replicated::recovery::Label;
-use hostd_state::pools::replicated::{Desired, DiskPhase, DiskRecord};
+use hostd_state::records::pools::replicated::{Desired, DiskPhase, DiskRecord};
+use hostd_state::transitions::pools::replicated::recovery::Label;
 use hostd_sys::{fault, text};
 use serde_json::{Value, json};
 use tracing::{info, warn};

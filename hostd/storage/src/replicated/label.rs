@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hostd_state::pools::replicated::recovery::Label;
+use hostd_state::transitions::pools::replicated::recovery::Label;
 use sha2::{Digest, Sha256};
 
 const MAGIC: &[u8; 16] = b"LQX REPLICATED 1";
@@ -134,7 +134,7 @@ fn write_slot(device: &File, text: Vec<u8>, is_encrypted: bool) -> io::Result<()
 mod tests {
     use api::ids::{PoolDiskId, PoolId};
     use api::pools::Replicated;
-    use hostd_state::pools::replicated::Settings;
+    use hostd_state::records::pools::replicated::Settings;
 
     use super::*;
 

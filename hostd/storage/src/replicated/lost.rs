@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{io, thread};
 
 use api::ids::{HostId, PoolDiskId};
-use hostd_state::pools::replicated::{Desired, MONITOR_PORT};
+use hostd_state::records::pools::replicated::{Desired, MONITOR_PORT};
 use serde_json::{Value, json};
 use tracing::warn;
 

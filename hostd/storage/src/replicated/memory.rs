@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use api::ids::HostId;
 use api::units::Mib;
-use hostd_state::pools::replicated::Desired;
+use hostd_state::records::pools::replicated::Desired;
 
 use super::CephEngine;
 

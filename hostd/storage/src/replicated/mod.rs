@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use api::ids::{HostId, PoolDiskId};
 use hostd_state::Fault;
-use hostd_state::pools::replicated::recovery::FoundDisk;
-use hostd_state::pools::replicated::{Desired, DiskRecord, ReplicationChange};
+use hostd_state::records::pools::replicated::{Desired, DiskRecord};
+use hostd_state::transitions::pools::replicated::ReplicationChange;
+use hostd_state::transitions::pools::replicated::recovery::FoundDisk;
 
 use crate::driver::{DriverError, program};
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use hostd_state::pools::replicated::{Desired, DiskRecord, Stage};
+use hostd_state::records::pools::replicated::{Desired, DiskRecord, Stage};
 use hostd_sys::text;
 use serde_json::json;
 use tracing::info;

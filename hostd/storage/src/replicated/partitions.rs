@@ -21,7 +21,7 @@ use gpt::disk::LogicalBlockSize;
 use gpt::mbr::ProtectiveMBR;
 use gpt::partition::Partition;
 use gpt::partition_types::{OperatingSystem, Type};
-use hostd_state::pools::replicated::{data_bytes, metadata_bytes};
+use hostd_state::records::pools::replicated::{data_bytes, metadata_bytes};
 use rustix::fs::{FallocateFlags, fallocate};
 use uuid::{Uuid, uuid};
 

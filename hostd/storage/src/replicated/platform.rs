@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use api::units::Mib;
-use hostd_state::pools::replicated::recovery::{FoundDisk, Label};
-use hostd_state::pools::replicated::{DiskPhase, DiskRecord};
+use hostd_state::records::pools::replicated::{DiskPhase, DiskRecord};
+use hostd_state::transitions::pools::replicated::recovery::{FoundDisk, Label};
 use hostd_sys::service::Service;
 use hostd_sys::{Roots, blocks, engines, fault, filesystems};
 use rustix::fs::OFlags;

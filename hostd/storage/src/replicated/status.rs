@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::PoolDiskId;
 use api::units::Percent;
-use hostd_state::pools::replicated::monitors::Quorum;
-use hostd_state::pools::replicated::{CephHealth, DiskHealth, Layout, Notice, RBD_POOL};
+use hostd_state::records::pools::replicated::{CephHealth, DiskHealth, Layout, Notice, RBD_POOL};
+use hostd_state::transitions::pools::replicated::monitors::Quorum;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

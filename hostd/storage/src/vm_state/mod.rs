@@ -9,7 +9,7 @@ use std::sync::Arc;
 use api::ids::{PoolId, VmId};
 use api::snapshots::SnapshotState;
 use api::vms::VmPhase;
-use hostd_state::vms::snapshots::SnapshotRecord;
+use hostd_state::records::vms::snapshots::SnapshotRecord;
 use hostd_state::{Fault, VmRecord};
 use hostd_sys::fault;
 

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
-use hostd_state::volumes::refresh::CopyKey;
+use hostd_state::transitions::volumes::refresh::CopyKey;
 
 use super::Need;
 use crate::error::{StorageError, at};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use api::ids::VmId;
 use hostd_state::Fault;
-use hostd_state::encryption::{KeyLabel, KeyOwner};
+use hostd_state::records::encryption::{KeyLabel, KeyOwner};
 use hostd_sys::fault;
 use vmm::crypt::Key;
 

@@ -26,10 +26,8 @@ async fn disconnected(control: &Path) -> Vec<bool> {
     let sent = ask_with(control, Operation::Inventory, &fds, ASK_TIMEOUT);
     sent.await.unwrap();
     drop(to);
-    let (config, _) = vmm::inventory::receive_extended(&from).unwrap();
-    let nics = config.base.nics.iter();
-    nics.map(|nic| config.options.device(DeviceKind::Nic, &nic.id).disconnected)
-        .collect()
+    let (config, _) = vmm::inventory::receive(&from).unwrap();
+    config.nics.iter().map(|nic| nic.disconnected).collect()
 }
 
 async fn change(supervisors: &Supervisors, vm: VmId, order: PlugOrder) {

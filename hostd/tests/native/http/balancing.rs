@@ -8,8 +8,8 @@ use api::balancing::{BalancingMode, BalancingSet};
 use api::ids::VmId;
 use api::units::{Mib, Millis};
 use hostd::balancing::Balancer;
-use hostd_state::balancing::History;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::rules::balancing::History;
 use hostd_state::{Command, Meta};
 
 use super::journey::{image, vm_spec};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use serde_json::json;
 
 /// Bodies that each JSON endpoint takes, for tests that walk the table.

@@ -6,7 +6,7 @@ use api::ErrorCode;
 use api::snapshots::SnapshotCreate;
 use api::units::Millis;
 use api::vms::{DiskSpec, VmClone, VmPhase};
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta};
 use serde_json::json;
 
@@ -25,16 +25,7 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
     admin.task_wait(volume.task, WITHIN).await.unwrap();
     let mut spec = vm_spec();
     spec.tpm = Some(true);
-    spec.disks.push(DiskSpec {
-        volume: "root".parse().unwrap(),
-        read_only: false,
-        limits: Default::default(),
-        bus: Default::default(),
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
-    });
+    spec.disks.push(DiskSpec::new("root".parse().unwrap()));
     let web = admin.vm_create(&spec).await.unwrap();
     let start = admin.vm_start("web").await.unwrap();
     admin.task_wait(start.task, WITHIN).await.unwrap();
@@ -45,15 +36,11 @@ async fn a_vm_is_cloned_from_a_snapshot_while_it_runs() {
         host: None,
         pool: None,
         local: false,
+        new_disk_identities: false,
     };
     let early = admin.vm_clone("web", &asked).await.unwrap_err();
     assert_eq!(early.code(), Some(ErrorCode::NotFound));
-    let snapshot = SnapshotCreate {
-        name: "before".parse().unwrap(),
-        memory: false,
-        quiesce: None,
-        description: String::new(),
-    };
+    let snapshot = SnapshotCreate::new("before".parse().unwrap());
     let taken = admin.vm_snapshot_take("web", &snapshot).await.unwrap();
     admin.task_wait(taken.task, WITHIN).await.unwrap();
     let cloned = admin.vm_clone("web", &asked).await.unwrap();

@@ -16,8 +16,8 @@ use api::placement::{ClusterAddressSet, Placement, PlacementSet};
 use api::units::{Mib, Millis};
 use api::users::Secret;
 use hostd::http::{HostNames, TlsIdentity};
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta};
 
 use super::lab::{Lab, Wish};

@@ -101,22 +101,14 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
 
     let mut spec = vm_spec();
     spec.disks.push(DiskSpec {
-        volume: "root".parse().unwrap(),
-        read_only: false,
         limits: RateLimits {
             bytes_per_second: Some(1 << 20),
             bytes_burst: Some(1 << 24),
             ..RateLimits::default()
         },
-        bus: Default::default(),
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
+        ..DiskSpec::new("root".parse().unwrap())
     });
     spec.nics.push(NicSpec {
-        network: "lan".parse().unwrap(),
-        mac: None,
         limits: NicLimits {
             transmit: RateLimits {
                 operations_per_second: Some(1000),
@@ -124,9 +116,7 @@ async fn from_an_image_to_a_running_vm_and_back_to_nothing() {
             },
             ..NicLimits::default()
         },
-        model: None,
-        queues: None,
-        security: None,
+        ..NicSpec::new("lan".parse().unwrap())
     });
     let vm = admin.vm_create(&spec).await.unwrap();
     assert_eq!(vm.phase, VmPhase::Stopped);

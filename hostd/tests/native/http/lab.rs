@@ -33,10 +33,10 @@ use hostd::http::{
 use hostd::joining::{Joiner, Joining, Neighbours, Pace};
 use hostd::metrics::Metrics;
 use hostd::peers::Peers;
-use hostd::reconcile::{Hands, Reconcilers};
+use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd::storage::images::FileImages;
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -84,7 +84,6 @@ pub struct Wish {
     pub mode: Mode,
     pub limits: Limits,
     pub attempts_max: u32,
-    pub level: u32,
     pub name: &'static str,
     pub launcher: FakeLauncher,
     pub volumes: FakeVolumes,
@@ -97,7 +96,6 @@ impl Default for Wish {
             limits: Limits::default(),
             // Most tests share one address; the throttle has a test of its own.
             attempts_max: 1000,
-            level: LEVEL,
             name: "lqx-test",
             launcher: FakeLauncher::default(),
             volumes: FakeVolumes::default(),
@@ -114,7 +112,7 @@ impl Lab {
         let dir = tempfile::tempdir().unwrap();
         let host = HostId::mint();
         let cluster = match wish.mode {
-            Mode::Run => Some(cluster(&dir, host, wish.level).await),
+            Mode::Run => Some(cluster(&dir, host).await),
             Mode::Install => None,
         };
         Self::serve(wish, dir, host, cluster, Routers::default()).await
@@ -133,7 +131,7 @@ impl Lab {
         self.shutdown().await;
         assert!(hostd::joining::carry_out(dir.path()).unwrap());
         std::fs::remove_file(dir.path().join("api.sock")).unwrap();
-        let cluster = cluster(&dir, host, LEVEL).await;
+        let cluster = cluster(&dir, host).await;
         Self::serve(wish, dir, host, Some(cluster), Routers::default()).await
     }
 
@@ -189,19 +187,19 @@ impl Lab {
         let images = images.with_converter(Arc::new(OpenConverter));
         let images = images.with_others(others.clone());
         let reconcilers = cluster.as_ref().map(|cluster| {
-            let hands = Hands {
-                launcher: wish.launcher.clone(),
-                volumes: wish.volumes.clone(),
-                images: images.clone(),
-                links: FakeLinks::default(),
-            };
+            let hands = HostBackends::new(
+                wish.launcher.clone(),
+                wish.volumes.clone(),
+                images.clone(),
+                FakeLinks::default(),
+            );
             Reconcilers::spawn(cluster, host, hands)
         });
         let auth = Auth::open(AuthConfig {
             hash_cost: HashCost::CHEAPEST,
             setup_token: Some(dir.path().join("setup-token")),
             attempts_max: wish.attempts_max,
-            loopback_providers: hostd::download::Loopback::Allowed,
+            loopback_providers: hostd::outbound::download::Loopback::Allowed,
             ..AuthConfig::default()
         });
         let restart = CancellationToken::new();
@@ -382,7 +380,7 @@ impl Drop for Lab {
     }
 }
 
-async fn cluster(dir: &TempDir, host: HostId, level: u32) -> Cluster {
+async fn cluster(dir: &TempDir, host: HostId) -> Cluster {
     let config = ClusterConfig {
         dir: dir.path().join("raft"),
         host,
@@ -392,7 +390,7 @@ async fn cluster(dir: &TempDir, host: HostId, level: u32) -> Cluster {
         // One host alone leads at once; with another one beside it, nobody is lost because the machine is busy.
         election_min: Duration::from_secs(1),
         election_max: Duration::from_secs(2),
-        level,
+        level: LEVEL,
         lease: Duration::from_secs(5),
     };
     let cluster = Cluster::start(config).await.unwrap();

@@ -28,16 +28,7 @@ async fn with_disk(admin: &Client, name: &str, host: Option<&str>, pool: Option<
     };
     VmCreate {
         host: host.map(|host| host.parse().unwrap()),
-        disks: vec![DiskSpec {
-            volume: name.parse().unwrap(),
-            read_only: false,
-            limits: Default::default(),
-            bus: Default::default(),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        }],
+        disks: vec![DiskSpec::new(name.parse().unwrap())],
         ..VmCreate::new(name.parse().unwrap(), api::units::Mib(64), boot)
     }
 }

@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use api::ErrorCode::{self, Forbidden, NotFound, NotReady, Unauthenticated};
+use api::ErrorCode::{self, Forbidden, NotFound, Unauthenticated};
 use api::client::{Client, ClientError};
 use api::joining::{JoinAnswer, JoinTokenCreate};
 use api::users::{Role, Secret, Token, TokenCreate, TokenCreated, TokenUpdate};
-use hostd_state::tokens::RESTRICTED_DESCENDANTS_MAX;
+use hostd_state::transitions::tokens::RESTRICTED_DESCENDANTS_MAX;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::joining::asks;
-use super::lab::{Lab, PASSWORD, Wish};
+use super::lab::{Lab, PASSWORD};
 
 const RENEWABLE: &TokenUpdate = &TokenUpdate {
     renewable: true,
@@ -254,32 +254,6 @@ async fn a_renewable_token_rotates_itself_and_survives_a_lost_reply() {
 }
 
 #[tokio::test]
-async fn a_cluster_with_older_hosts_gets_the_limits_that_need_no_new_state() {
-    let lab = Lab::wish(Wish {
-        level: 3,
-        ..Wish::default()
-    })
-    .await;
-    let admin = lab.admin().await;
-    let (parent, as_parent) = token(&lab, &admin, Role::Admin, 1).await;
-    let (child, as_child) = token(&lab, &as_parent, Role::Viewer, 3650).await;
-    assert_eq!(child.expires_at, parent.expires_at);
-    assert!(
-        as_parent
-            .join_token_create(MONTH)
-            .await
-            .unwrap()
-            .expiry_capped
-    );
-    assert_eq!(code(as_child.token_delete(parent.id).await), Forbidden);
-    assert_eq!(code(as_child.user_delete("admin").await), Forbidden);
-    assert_eq!(code(admin.token_rotate(parent.id).await), NotReady);
-    let records = admin.audit_list(None).await.unwrap().items;
-    assert_eq!(records[0].action, "user_delete");
-    assert!(records.iter().all(|record| record.token.is_none()));
-}
-
-#[tokio::test]
 async fn a_user_without_rights_fills_only_a_share_of_the_audit_log() {
     let lab = Lab::new().await;
     let admin = lab.admin().await;
@@ -293,7 +267,7 @@ async fn a_user_without_rights_fills_only_a_share_of_the_audit_log() {
     );
     let before = admin.audit_list(None).await.unwrap().items;
 
-    let share = hostd_state::audit::MINOR_PER_ACTOR_MAX;
+    let share = hostd_state::records::audit::MINOR_PER_ACTOR_MAX;
     let flood = async |name: &dyn Fn(usize) -> String, count: usize| {
         for n in 0..count {
             assert_eq!(code(eve.user_delete(name(n)).await), Forbidden);

@@ -70,14 +70,6 @@ async fn a_sign_in_needs_an_unused_code() {
         .await;
     answer.is_refusal(TotpRequired, "a cluster recovery");
 
-    let body = serde_json::to_vec(&credentials(None)).unwrap();
-    let released = [("user-agent", "limiquantix/0.1.0")];
-    let answer = Raw::stranger(&lab)
-        .send_with("POST", "/api/v1/sessions", &released, Some(body.into()))
-        .await;
-    answer.is_refusal(Unauthenticated, "the released client");
-    assert!(answer.json().to_string().contains("one-time code"));
-
     let disable = |code: &Secret| TotpDisable {
         password: secret(PASSWORD),
         code: code.clone(),

@@ -4,7 +4,7 @@ use api::units::Percent;
 use api::vms::VmClone;
 use hostd::reconcile::volumes::{self, Step};
 use hostd::storage::Progress;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 
 use super::*;
 
@@ -21,6 +21,7 @@ impl World {
                 host: None,
                 pool: None,
                 local: false,
+                new_disk_identities: false,
             }
             .into(),
             volumes: vec![(volume, TaskId::mint())],
@@ -161,7 +162,6 @@ async fn a_copy_that_takes_long_holds_up_no_other_volume() {
 async fn a_cancelled_clone_stops_its_copy_before_it_is_deleted() {
     let world = World::new();
     world.settle().await;
-    world.agreed.apply(Command::LevelRaise { level: 5 });
     let (clone, volume) = world.clone_vm(None);
     let job = |state: &State| state.tasks().find_map(|it| it.parent);
     let (task, made) = (world.agreed.read(job).unwrap(), world.hands.volumes.made());

@@ -8,8 +8,6 @@ const STOP: &str = "stop code 0x0000007B (0x1, 0x2, 0x3, 0x4)";
 
 async fn running() -> World {
     let world = World::new();
-    let level = hostd_state::level::LEVEL;
-    world.agreed.apply(Command::LevelRaise { level });
     world.settle().await;
     world.start();
     world.settle().await;
@@ -110,8 +108,6 @@ async fn a_dump_that_fills_the_pool_shows_why_the_vm_is_paused() {
 async fn a_running_guest_gets_new_guestinfo_and_its_erasures_and_freezes_are_recorded() {
     let world = World::new();
     let (vm, host, launcher) = (world.vm, world.host, &world.hands.launcher);
-    let level = hostd_state::level::LEVEL;
-    world.agreed.apply(Command::LevelRaise { level });
     world.settle().await;
     let profile = serde_json::json!({
         "vendor": "", "features": [], "arch_capabilities": 0, "physical_bits": 46, "tsc_khz": 1,

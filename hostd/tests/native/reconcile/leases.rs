@@ -2,7 +2,7 @@
 
 use api::hosts::Inventory;
 use api::users::Secret;
-use hostd_state::hosts::Peer;
+use hostd_state::records::hosts::Peer;
 use vmm::lease::{FOR_GOOD, now_ms};
 
 use super::*;

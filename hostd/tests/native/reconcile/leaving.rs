@@ -4,7 +4,7 @@ use super::*;
 
 impl World {
     /// Both hosts do what there is to do, until that is nothing.
-    async fn settle_with(&self, other: HostId, hands: &Arc<FakeHands>) {
+    async fn settle_with(&self, other: HostId, hands: &Arc<FakeBackends>) {
         let all = || (self.everything(), hands.launcher.list());
         for _ in 0..20 {
             let before = all();
@@ -22,8 +22,8 @@ impl World {
 async fn a_vm_leaves_its_host_and_goes_on_from_its_state_on_another() {
     let (world, ..) = World::in_pool().await;
     let beta = world.joined("beta");
-    let hands = fake::hands();
-    let there = Arc::new(FakeHands {
+    let hands = fake::backends();
+    let there = Arc::new(FakeBackends {
         // As if all of it were in the pool.
         volumes: world.hands.volumes.clone(),
         ..hands

@@ -2,14 +2,12 @@
 
 use api::volumes::VolumeMove;
 use hostd::storage::moves::Leftover;
-use hostd_state::moves::MoveReport;
+use hostd_state::transitions::moves::MoveReport;
 use vmm::disk::moving::MoveStep::{Abort, Commit, Start, Status};
 
 use super::*;
 
 async fn request(world: &World, volume: VolumeId, running: bool) -> TaskId {
-    let level = hostd_state::level::LEVEL;
-    world.agreed.apply(Command::LevelRaise { level });
     if running {
         world.start();
         world.settle().await;

@@ -10,12 +10,12 @@ use api::ids::{ImportPlanId, PoolId};
 use futures_util::future::BoxFuture;
 use hostd::fake::{FakeImages, FakeLauncher, FakeLinks};
 use hostd::on_demand::{BlockSource, Copies, SourceError, Sources, Urgency};
-use hostd::reconcile::Hands;
+use hostd::reconcile::HostBackends;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::pools::{HostVolumes, Places};
 use hostd::storage::shared::Place;
 use hostd::vms::fault;
-use hostd_state::volumes::on_demand::{OnDemand, Origin};
+use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
@@ -91,7 +91,7 @@ impl Places for Local {
 /// The VM of [`World`], with its volume in real local storage and a broken source.
 struct Bench {
     world: World,
-    backends: Arc<Hands<FakeLauncher, HostVolumes, FakeImages, FakeLinks>>,
+    backends: Arc<HostBackends<(FakeLauncher, HostVolumes, FakeImages, FakeLinks)>>,
     disk: Arc<Disk>,
     data: tempfile::TempDir,
 }
@@ -99,8 +99,6 @@ struct Bench {
 impl Bench {
     async fn new() -> Self {
         let (world, data) = (World::new(), tempfile::tempdir().unwrap());
-        let level = hostd_state::level::LEVEL;
-        world.agreed.apply(Command::LevelRaise { level });
         let plan = ImportPlanId::mint();
         let copy = OnDemand::new(world.vm, Origin::Import { plan, disk: 0 });
         let record = format!(r#""id":"{}","name":"root","host":"#, world.volume);
@@ -112,12 +110,12 @@ impl Bench {
             host: world.host,
         };
         let own = FileVolumes::open_pool(data.path()).unwrap();
-        let backends = Arc::new(Hands {
-            launcher: FakeLauncher::default(),
-            volumes: HostVolumes::new(own, place, Arc::new(Local)),
-            images: FakeImages::default(),
-            links: FakeLinks::default(),
-        });
+        let backends = Arc::new(HostBackends::new(
+            FakeLauncher::default(),
+            HostVolumes::new(own, place, Arc::new(Local)),
+            FakeImages::default(),
+            FakeLinks::default(),
+        ));
         backends.images.store(world.kernel, 7);
         let mut content = vec![0; 48 * MIB + 1536];
         for (index, sector) in content.chunks_mut(512).enumerate() {

@@ -19,14 +19,14 @@ use hostd::fake::{
 use hostd::on_demand::{
     BlockSource, Copies, PassError, PassReader, PassRequest, SourceError, Sources,
 };
-use hostd::reconcile::Hands;
+use hostd::reconcile::HostBackends;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::pools::HostVolumes;
 use hostd::storage::remote::{Batch, Depth, Reader, RemoteDisk, Runs};
 use hostd::storage::shared::Place;
 use hostd::vms::fault;
-use hostd_state::imports::{CopyWork, ImportChange, ImportIds, ImportReport};
-use hostd_state::volumes::on_demand::OnDemand;
+use hostd_state::jobs::imports::{CopyWork, ImportChange, ImportIds, ImportReport};
+use hostd_state::records::volumes::on_demand::OnDemand;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::on_demand::{Local, MIB, PATIENCE};
@@ -144,8 +144,7 @@ struct Bench {
 impl Bench {
     async fn new(failure: Option<(u64, PassError)>) -> Self {
         let (agreed, data) = (Alone::default(), tempfile::tempdir().unwrap());
-        let (host, level) = (host(&agreed), hostd_state::level::LEVEL);
-        agreed.apply(Command::LevelRaise { level });
+        let host = host(&agreed);
         let own = FileVolumes::open_pool(data.path()).unwrap();
         let place = Place {
             data: data.path().to_owned(),
@@ -173,12 +172,12 @@ impl Bench {
             data,
         };
         bench.start_plan();
-        let backends = Arc::new(Hands {
-            launcher: FakeLauncher::default(),
-            volumes: bench.volumes.clone(),
-            images: FakeImages::default(),
-            links: FakeLinks::default(),
-        });
+        let backends = Arc::new(HostBackends::new(
+            FakeLauncher::default(),
+            bench.volumes.clone(),
+            FakeImages::default(),
+            FakeLinks::default(),
+        ));
         let is_ready =
             |state: &State| state.volume(bench.volume).unwrap().phase == VolumePhase::Ready;
         let rounds = async {

@@ -70,7 +70,6 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
 #[tokio::test]
 async fn hot_added_nics_are_in_their_ports_after_a_restart() {
     let world = World::new();
-    world.agreed.apply(Command::LevelRaise { level: 3 });
     world.settle().await;
     world.start();
     world.settle().await;
@@ -95,7 +94,6 @@ async fn hot_added_nics_are_in_their_ports_after_a_restart() {
         nics.map(|it| it.address).collect::<Vec<_>>()
     };
     change(add(macs[0])).await;
-    world.agreed.apply(Command::LevelRaise { level: 4 });
     world.settle().await;
     assert_eq!(addresses(), ["00:02.0", "01:00.0"]);
     change(add(macs[1])).await;

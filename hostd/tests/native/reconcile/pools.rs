@@ -4,7 +4,7 @@ use super::*;
 
 use api::ids::PoolId;
 use api::pools::{PoolCreate, PoolKind, PoolPhase};
-use hostd::reconcile::{Hands, Reconcilers};
+use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd::storage::error::LOCKED;
 use hostd::storage::shared::AWAY;
 use hostd::storage::{Overlay, Overlays};
@@ -40,16 +40,7 @@ impl World {
             host: world.host,
             spec,
         });
-        let disk = DiskSpec {
-            volume: Ref::Id(volume.0),
-            read_only: false,
-            limits: Default::default(),
-            bus: Default::default(),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        };
+        let disk = DiskSpec::new(Ref::Id(volume.0));
         let update = VmUpdate {
             disks: Some(vec![disk]),
             ..VmUpdate::default()
@@ -148,8 +139,6 @@ async fn after_founding(changed: bool) -> (VmPhase, VolumePhase, u64) {
         taken.await.unwrap();
     }
     world.agreed.found(world.host);
-    let level = hostd_state::level::LEVEL;
-    world.agreed.apply(Command::LevelRaise { level });
     world.agreed.apply(Command::HostBooted {
         host: world.host,
         boot_id: "next".into(),
@@ -228,8 +217,6 @@ async fn stays_until(fault: impl FnOnce(&World)) {
         let report = hostd_state::Report::Ready;
         agreed.apply(Command::PoolObserved { pool, host, report });
     }
-    let level = hostd_state::level::LEVEL;
-    agreed.apply(Command::LevelRaise { level });
     let update = VmUpdate {
         nics: Some(vec![]),
         ..VmUpdate::default()
@@ -243,12 +230,12 @@ async fn stays_until(fault: impl FnOnce(&World)) {
     world.settle().await;
     volumes.set_vms_with_io(vec![vm]);
     volumes.away(Some(hostd::vms::fault(AWAY, "no answer", "wait")));
-    let hands = Hands {
-        launcher: world.hands.launcher.clone(),
-        volumes: volumes.clone(),
-        images: world.hands.images.clone(),
-        links: world.hands.links.clone(),
-    };
+    let hands = HostBackends::new(
+        world.hands.launcher.clone(),
+        volumes.clone(),
+        world.hands.images.clone(),
+        world.hands.links.clone(),
+    );
     let reconcilers = Reconcilers::spawn(agreed, world.host, hands);
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(agreed.read(|it| it.stuck_on(world.host, pool)), [vm]);

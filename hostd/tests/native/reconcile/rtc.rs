@@ -5,7 +5,6 @@ use super::*;
 #[tokio::test]
 async fn the_clock_that_a_guest_sets_survives_a_reset() {
     let world = World::new();
-    world.agreed.apply(Command::LevelRaise { level: 4 });
     let (vm, launcher) = (world.vm, &world.hands.launcher);
     let update = serde_json::json!({"machine": "q35-lqx-2", "rtc_offset_seconds": 3600});
     let (update, macs) = (serde_json::from_value(update).unwrap(), vec![]);

@@ -1,7 +1,7 @@
 //! Many VMs that come to a host at once.
 
 use api::failover::RestartPriority;
-use hostd::reconcile::{Hands, Reconcilers};
+use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd_network::Links as _;
 use tokio::time::sleep;
 
@@ -46,12 +46,12 @@ impl World {
     }
 
     fn spawn(&self) -> Reconcilers {
-        let hands = Hands {
-            launcher: self.hands.launcher.clone(),
-            volumes: self.hands.volumes.clone(),
-            images: self.hands.images.clone(),
-            links: self.hands.links.clone(),
-        };
+        let hands = HostBackends::new(
+            self.hands.launcher.clone(),
+            self.hands.volumes.clone(),
+            self.hands.images.clone(),
+            self.hands.links.clone(),
+        );
         Reconcilers::spawn(&self.agreed, self.host, hands)
     }
 
@@ -365,7 +365,7 @@ async fn a_slow_snapshot_holds_up_no_later_one_of_another_vm() {
         world.agreed.apply(Command::VmSnapshot {
             vm,
             task,
-            act: hostd_state::vms::snapshots::SnapshotAct::Take,
+            act: hostd_state::records::vms::snapshots::SnapshotAct::Take,
             name: name("a"),
             memory: false,
             skip_freeze: false,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hostd::reconcile::snapshots::Change;
 use hostd::storage::{Overlay, Overlays};
-use hostd_state::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
+use hostd_state::records::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
 
 use super::*;
 
@@ -280,7 +280,6 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
 #[tokio::test]
 async fn a_failed_online_deletion_keeps_the_files_and_can_be_repeated() {
     let world = World::new();
-    world.agreed.apply(Command::LevelRaise { level: 3 });
     world.settle().await;
     world.start();
     world.settle().await;

@@ -61,20 +61,9 @@ impl LaunchConfig {
     }
 }
 
-/// Starts a VM's process as the user `uid`. Blocks for some milliseconds, and leaves nothing behind
-/// if it fails.
+/// Starts a VM's process as the user `uid`. With `incoming` sockets, the process receives its machine
+/// instead of booting. Blocks for some milliseconds, and leaves nothing behind if it fails.
 pub fn launch(
-    config: &LaunchConfig,
-    cgroups: Option<&Cgroups>,
-    plan: &VmPlan,
-    opened: OpenedVm,
-    uid: u32,
-) -> Result<Launched, LaunchError> {
-    launch_with(config, cgroups, plan, opened, uid, None)
-}
-
-/// Like [`launch`]. With `incoming` sockets, the process receives its machine instead of booting.
-pub(crate) fn launch_with(
     config: &LaunchConfig,
     cgroups: Option<&Cgroups>,
     plan: &VmPlan,

@@ -6,7 +6,7 @@ use std::iter;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
 use rustix::fs::MemfdFlags;
-use vmm::config::ExtendedConfig;
+use vmm::config::{ToolsConfig, VmmConfig};
 use vmm::migration::IncomingConfig;
 
 use super::error::{LaunchError, host};
@@ -68,7 +68,7 @@ impl<'a> Prepared<'a> {
         })
     }
 
-    fn configure<'f>(&'f self, fds: &mut Inherited<'f>) -> ExtendedConfig {
+    fn configure<'f>(&'f self, fds: &mut Inherited<'f>) -> VmmConfig {
         let (plan, opened) = (self.request.plan, &self.request.opened);
         let mut vmm = plan.config(&self.descriptors(fds));
         keys::configure(&mut vmm, plan, opened);
@@ -88,17 +88,14 @@ impl<'a> Prepared<'a> {
         });
         crate::plan::withhold_default_mtu(&mut vmm);
         vmm.places.clone_from(&self.placement.places);
-        let mut vmm = ExtendedConfig::from(vmm);
-        vmm.options = plan.options();
         // Below level 7, the state does not know which hosts have the backdoor.
         let boots = plan.on_disk.is_none() && self.request.incoming.is_none();
-        vmm.options.vmware_backdoor = plan.platform.lacks_counters
+        vmm.vmware_backdoor = plan.platform.lacks_counters
             || (boots && crate::tools::is_supported(&hostd_sys::Roots::default()));
-        vmm.options.vmware_tools = self.runtime.tools.as_ref().map(|files| {
-            let mut tools = vmm::config::ToolsConfig::new(fds.add(&files.agent));
-            tools.guestinfo_fd = Some(fds.add(&files.guestinfo));
-            tools.writes_fd = Some(fds.add(&files.writes));
-            tools
+        vmm.vmware_tools = self.runtime.tools.as_ref().map(|files| ToolsConfig {
+            agent_fd: fds.add(&files.agent),
+            guestinfo_fd: Some(fds.add(&files.guestinfo)),
+            writes_fd: Some(fds.add(&files.writes)),
         });
         vmm
     }
@@ -163,7 +160,7 @@ pub(crate) fn spawn_successor(
     config: &LaunchConfig,
     cgroups: Option<&Cgroups>,
     process: &ProcessRecord,
-    mut vmm: ExtendedConfig,
+    mut vmm: VmmConfig,
     fds: &[OwnedFd],
 ) -> Result<GatedProcess, LaunchError> {
     for fd in vmm.fds_mut() {
@@ -178,7 +175,7 @@ pub(crate) fn spawn_successor(
 }
 
 pub(crate) fn child_config(
-    vmm: ExtendedConfig,
+    vmm: VmmConfig,
     folder: &VmFolder,
     uid: u32,
     inherited: usize,

@@ -75,7 +75,19 @@ pub fn planned_disk(disk: &Disk, state: &State) -> PlannedDisk {
         queues: disk.queues,
         on_error: disk.on_error,
         physical_sector_size: disk.physical_sector_size,
-        identity: super::options::identity(disk),
+        identity: identity(disk),
+    }
+}
+
+/// What a disk reports about itself. The state machine has checked the digits of its WWN.
+fn identity(disk: &Disk) -> config::DiskIdentity {
+    let start = 16usize.saturating_sub(disk.wwn.len() / 2);
+    let wwn = u128::from_str_radix(&disk.wwn, 16).map(|it| it.to_be_bytes()[start..].to_vec());
+    config::DiskIdentity {
+        vendor: disk.vendor.clone(),
+        product: disk.product.clone(),
+        serial: disk.serial.clone(),
+        wwn: wwn.unwrap_or_default(),
     }
 }
 
@@ -111,6 +123,7 @@ impl PlannedDisk {
             queues: self.queues,
             on_demand: None,
             key: None,
+            identity: self.identity.clone(),
             physical_sector_size: self.physical_sector_size,
             scsi_address: self.scsi_address.map(|it| config::ScsiAddress {
                 controller: it.controller,

@@ -6,7 +6,6 @@ mod boot;
 mod cpu;
 mod disk;
 mod nic;
-mod options;
 mod platform;
 mod vmm_config;
 
@@ -22,7 +21,7 @@ use api::ids::{ImageId, VmId};
 use api::pci::PciAddress;
 use api::vms::OnPanic;
 pub use hostd_network::MTU;
-use hostd_state::vms::pci_slots::Slots;
+use hostd_state::records::vms::machine::Slots;
 use hostd_state::{State, VmRecord};
 use vmm::config;
 
@@ -33,7 +32,6 @@ pub(crate) use self::nic::withhold_default_mtu;
 pub use self::nic::{PlannedNic, nic_id, parse_mac, planned_nic, planned_nic_on_network};
 pub use self::platform::PlannedPlatform;
 pub use self::vmm_config::{Descriptors, limits};
-pub use crate::aliases::plan::{Numbers, Room};
 
 /// The checked settings of a VM that is about to start.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -90,6 +90,9 @@ impl PlannedNic {
             vhost_fds: vhosts.to_vec(),
             mac: self.mac,
             mtu: self.mtu,
+            disconnected: self.disconnected,
+            acpi_index: self.acpi_name.0,
+            acpi_label: self.acpi_name.1.clone(),
             receive_limits: limits(&self.limits.receive),
             transmit_limits: limits(&self.limits.transmit),
             model: match self.model {

@@ -50,6 +50,7 @@ pub(super) fn plan(record: &VmRecord) -> PlannedPlatform {
             MachineType::Q35Lqx2 => config::MachineType::Q35Lqx2,
             MachineType::Q35Lqx3 => config::MachineType::Q35Lqx3,
             MachineType::Q35Lqx4 => config::MachineType::Q35Lqx4,
+            MachineType::Q35Lqx5 => config::MachineType::Q35Lqx5,
         },
         rtc_offset_seconds: record.rtc_offset_seconds,
         usb_tablet: record.has_usb_tablet(),

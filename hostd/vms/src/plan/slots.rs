@@ -5,7 +5,7 @@ use std::os::fd::RawFd;
 
 use api::backing::HugePages;
 use api::ids::VolumeId;
-use hostd_state::vms::pci_slots::allocate;
+use hostd_state::rules::vms::pci_slots::allocate;
 use serde_json::{Value, json};
 use vmm::machine::MachinePlan;
 
@@ -119,7 +119,7 @@ fn the_vmm_finds_pvscsi_controllers_and_the_tablet_in_their_stored_slots() {
     assert_eq!(machine(&record), record.pci_slots);
     let slots = ["pvscsi.2", "pvscsi.0", "usb"].map(|key| record.pci_slots[key]);
     assert_eq!(slots, [1, 3, 12]);
-    let taken = hostd_state::vms::spec::slots_taken(&record);
+    let taken = hostd_state::rules::vms::spec::slots_taken(&record);
     assert_eq!(taken, record.pci_slots.len());
     let platform = plan(&record, &State::default()).unwrap().platform;
     let numbers = [("nic.02-00-00-00-00-0a", 192), ("pvscsi.2", 160)];

@@ -188,8 +188,7 @@ fn limits_reach_the_vm_process() {
     assert_eq!(offered(new, 1442, None), 1442);
     assert_eq!(offered(new, 1500, Some(14)), 1500);
     assert_eq!(offered(old, 1500, None), 1500);
-    let nic = (plan.options()).device(vmm::control::DeviceKind::Nic, &config.nics[0].id);
-    assert!(nic.disconnected);
+    assert!(config.nics[0].disconnected);
     let folder = &config.folders[0];
     assert_eq!((folder.tag.as_str(), folder.fd), ("docs", 23));
     let passed = config.passthrough.unwrap();
@@ -240,7 +239,7 @@ fn limits_reach_the_vm_process() {
 
 #[test]
 fn what_has_a_slot_in_the_agreed_state_has_one_in_the_machine_and_no_more() {
-    use hostd_state::vms::spec;
+    use hostd_state::rules::vms::spec;
     use serde_json::json;
     use vmm::machine::{MachinePlan, PlanError};
     let id = || VmId::mint().0;
@@ -313,31 +312,43 @@ fn names_on_the_host_fit_and_differ() {
 fn a_vm_s_identity_reaches_its_process() {
     use serde_json::json;
 
-    let options = |settings| {
-        plan(&slots::record(&settings), &State::default())
-            .unwrap()
-            .options()
-    };
-    assert_eq!(options(json!({})), config::Options::default());
     let volume = VolumeId::mint();
-    let options = options(json!({
+    let settings = json!({
         "serial": "S", "smbios": {"sys_vendor": "V"}, "vmware_uuid_order": true,
         "cores_per_socket": 2,
         "disks": [{"volume": volume, "read_only": false, "serial": "D", "wwn": "00010203040506ff"}],
         "nics": [{"network": volume, "mac": "02:00:00:00:00:0a", "acpi_index": 7, "acpi_label": "L"}],
-    }));
-    let disk =
-        json!({"vendor": "", "product": "", "serial": "D", "wwn": [0, 1, 2, 3, 4, 5, 6, 255]});
-    let nic = format!("nic.{}", nic_id([2, 0, 0, 0, 0, 10]));
-    let expected = json!({
-        "smbios": {"product_serial": "S", "sys_vendor": "V"}, "vmware_uuid_order": true,
-        "cores_per_socket": 2,
-        "devices": {
-            format!("disk.{volume}"): {"identity": disk},
-            nic: {"acpi_index": 7, "acpi_label": "L"},
-        },
     });
-    assert_eq!(json!(options), expected);
+    let plan = plan(&slots::record(&settings), &State::default()).unwrap();
+    let config = plan.config(&Descriptors {
+        kvm: 3,
+        control: 4,
+        serial: 5,
+        output: 6,
+        dump: None,
+        status: 7,
+        boot: BootNumbers::Bios { bios: 8, vga: 9 },
+        disks: vec![(10, vec![])],
+        taps: vec![(vec![11], vec![])],
+        discs: vec![],
+        display: None,
+        agent: 12,
+        state: None,
+        vsock: None,
+        tpm: None,
+        folders: vec![],
+        passthrough: None,
+    });
+    let smbios = json!({"product_serial": "S", "sys_vendor": "V"});
+    assert_eq!(json!(config.smbios), smbios);
+    assert_eq!(
+        (config.vmware_uuid_order, config.cores_per_socket),
+        (true, 2)
+    );
+    let (disk, nic) = (&config.disks[0].identity, &config.nics[0]);
+    assert_eq!(disk.serial, "D");
+    assert_eq!(disk.wwn, [0, 1, 2, 3, 4, 5, 6, 255]);
+    assert_eq!((nic.acpi_index, nic.acpi_label.as_str()), (7, "L"));
 }
 
 #[test]
@@ -349,7 +360,7 @@ fn the_vmm_knows_every_smbios_string_of_the_api() {
     let machine = config::VmmConfig::least(boot, [3, 4, 5, 6]);
     let mut machine = vmm::machine::MachinePlan::new(machine).unwrap();
     for key in api::vms::SMBIOS_KEYS {
-        machine.options.smbios = [((*key).to_owned(), "marker".to_owned())].into();
+        machine.config.smbios = [((*key).to_owned(), "marker".to_owned())].into();
         let tables = vmm::arch::x86_64::smbios::tables(&machine);
         assert!(tables.windows(6).any(|it| it == b"marker"), "{key}");
     }

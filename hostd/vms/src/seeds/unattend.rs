@@ -10,7 +10,7 @@ use api::windows::{DomainJoin, WindowsStatus};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hostd_state::VmRecord;
-use hostd_state::vms::windows::Answers;
+use hostd_state::records::vms::seeds::Answers;
 
 /// Setup searches the root of removable media. Microsoft's manuals differ by version in whether
 /// it accepts both names or only the first.

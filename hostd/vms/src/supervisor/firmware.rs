@@ -18,7 +18,7 @@ use crate::launch::{LaunchError, VmFolder};
 use crate::tpm::{self, Keeper};
 
 fn failed(error: impl Into<ControlError>) -> Fault {
-    move_fault(error.into(), "or encrypt UEFI variables and TPM state")
+    move_fault(error.into())
 }
 
 pub(super) async fn close(vm: VmId, folder: &VmFolder) -> Result<(), Fault> {

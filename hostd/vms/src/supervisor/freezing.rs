@@ -6,13 +6,13 @@ use std::time::Duration;
 use api::ids::VmId;
 use hostd_state::Fault;
 use hostd_sys::report::chain;
-use vmm::control::{Operation, RefusalCode};
+use vmm::control::Operation;
 use vmm::disk::checkpoints::ClosedLogs;
 
 use super::{Entry, Supervisors};
 use crate::control::{ControlError, ask_with};
 use crate::launch::VmFolder;
-use crate::refusals::shortened;
+use crate::refusals::{outdated, shortened};
 use crate::snapshot::while_frozen;
 use crate::{Phase, PointInTimeOrder, fault};
 
@@ -44,14 +44,8 @@ impl Supervisors {
         };
         let retry = "wait for the VM's current operation, then try again";
         taken.map(|_| quiesced).map_err(|error| match error {
-            ControlError::Refused(refusal) if refusal.code == RefusalCode::Malformed => fault(
-                "vmm_outdated",
-                "the VM runs in an older VMM version that cannot take a point in time",
-                "run `lqx vm live-upgrade` for the VM, then try again",
-            ),
-            ControlError::Refused(refusal) => {
-                fault("not_taken", shortened(&refusal.message), retry)
-            }
+            ControlError::Refused(refusal) => outdated(&refusal)
+                .unwrap_or_else(|| fault("not_taken", shortened(&refusal.message), retry)),
             error => fault("vm_silent", chain(&error), retry),
         })
     }

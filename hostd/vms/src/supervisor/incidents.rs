@@ -23,7 +23,6 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// The failures of a VM that its process has survived.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Incidents {
     /// The guest's stop code, in words.
     pub crash: Option<String>,

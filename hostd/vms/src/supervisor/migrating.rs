@@ -127,11 +127,6 @@ impl Supervisors {
         match ask_with(&path, operation, fds, ASK_TIMEOUT).await {
             Ok(_) => Ok(()),
             Err(ControlError::Refused(refusal)) => Err(match refusal.code {
-                RefusalCode::Malformed if refusal.message.contains("unknown variant") => fault(
-                    "vmm_outdated",
-                    "the VM runs in a VMM version without live migration",
-                    "run `lqx vm live-upgrade` for the VM, then retry",
-                ),
                 RefusalCode::Unsavable => fault(
                     "not_migratable",
                     shortened(&refusal.message),
@@ -231,11 +226,7 @@ impl Migrator for Supervisors {
         if self.pid(vm).is_none() {
             return Ok(());
         }
-        match self.ask_migration(vm, Operation::AbortMigration, &[]).await {
-            // Such a process cannot have started a migration.
-            Err(fault) if fault.code == "vmm_outdated" => Ok(()),
-            result => result,
-        }
+        self.ask_migration(vm, Operation::AbortMigration, &[]).await
     }
 
     async fn run(&self, vm: VmId, lease_until_ms: Option<u64>) -> Result<(), Fault> {

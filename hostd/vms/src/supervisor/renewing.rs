@@ -155,13 +155,13 @@ async fn spawn_heir(
     from.set_read_timeout(Some(TELL_WITHIN))?;
     let (socket, others) = UnixStream::pair()?;
     let (waiting, revision) = spawn_blocking(move || {
-        let (mut config, mut fds) = inventory::receive_extended(&from)?;
+        let (mut config, mut fds) = inventory::receive(&from)?;
         // By what the quorum has said, not by what that process says.
-        config.base.lease_until_ms = lease_until_ms;
-        let revision = revision(&config.base);
+        config.lease_until_ms = lease_until_ms;
+        let revision = revision(&config);
         fds.push(others.into());
         // What the old process has of the host's kernel is its own. That process is not trusted with how much there is to be opened.
-        let nics = config.base.nics.iter_mut().take(DEVICES_MAX);
+        let nics = config.nics.iter_mut().take(DEVICES_MAX);
         for nic in nics.filter(|nic| nic.model == NicModel::Virtio) {
             let vhost = tap::vhost(nic.tap_fds.len().min(QUEUES_MAX.into()))?;
             nic.vhost_fds = (fds.len() as i32..).take(vhost.len()).collect();

@@ -12,7 +12,7 @@ use vmm::control::{Answer, Operation};
 
 use super::{RECONNECT, SAVE_WITHIN, Saving, Supervisors, VmFolder};
 use crate::control::{ControlError, ask_with};
-use crate::refusals::{key_fault, save_fault};
+use crate::refusals::{outdated, save_fault};
 
 impl Supervisors {
     pub(super) fn begin_save(&self, vm: VmId, to: File, save: Operation) {
@@ -26,7 +26,6 @@ impl Supervisors {
             return;
         }
         entry.saving = Saving::UnderWay;
-        let has_key = matches!(save, Operation::SaveEncrypted { .. });
         entry.plugging.spawn(async move {
             shared.await_extension(vm).await;
             let asked = ask_with(&path, save, &[to.as_fd()], SAVE_WITHIN).await;
@@ -39,8 +38,7 @@ impl Supervisors {
                 }
                 Ok(_) => return,
                 Err(ControlError::Refused(refusal)) => {
-                    let outdated = key_fault(&refusal, has_key);
-                    Saving::Failed(outdated.unwrap_or_else(|| save_fault(&refusal)))
+                    Saving::Failed(outdated(&refusal).unwrap_or_else(|| save_fault(&refusal)))
                 }
                 Err(error) => {
                     // If the process is still writing, it holds the file's lock.

@@ -18,7 +18,7 @@ use super::task::{self, End, Supervisor, exit};
 use super::{Entry, REQUESTS_MAX, Shared, StartError, Supervisors};
 use crate::adopt::{self, Found, Process};
 use crate::cgroup::Cgroups;
-use crate::launch::{LaunchConfig, LaunchError, UID_FIRST, VmFolder, launch_with};
+use crate::launch::{LaunchConfig, LaunchError, UID_FIRST, VmFolder, launch};
 use crate::migration::MigrationStatus;
 use crate::tpm::Keeper;
 use crate::{OpenedVm, Phase, Saving, VmPlan, fault, folders};
@@ -80,7 +80,7 @@ impl Supervisors {
         // An incoming VM gets its lease with the order to run.
         let lease_until_ms = plan.lease_until_ms.filter(|_| incoming.is_none());
         let launched = spawn_blocking(move || {
-            launch_with(
+            launch(
                 &shared.config,
                 shared.cgroups.as_ref(),
                 &plan,

@@ -249,7 +249,6 @@ impl Supervisor {
             | Operation::ChangeMedium { .. }
             | Operation::AddDisk(_)
             | Operation::AddNic(_)
-            | Operation::AddWithOptions { .. }
             | Operation::AddPci { .. }
             | Operation::Remove { .. }
             | Operation::Devices

@@ -81,12 +81,15 @@ class Api:
         deadline = time.monotonic() + self.timeout
         while task is not None:
             seconds = max(1, min(30, int(deadline - time.monotonic())))
-            phase = self.request("GET", f"{path('tasks', task)}?wait={seconds}")["phase"]
+            state = self.request("GET", f"{path('tasks', task)}?wait={seconds}")
+            phase = state["phase"]
             if phase == "succeeded":
                 return
-            if phase != "running":
+            if isinstance(phase, dict) and "failed" in phase:
                 error = phase["failed"]["error"]
                 raise ApiError(error["code"], error["message"], error["hint"])
+            if state.get("ended_at"):
+                raise ApiError("unknown", f"task {task} ended as {phase}", "update this collection")
             if time.monotonic() >= deadline:
                 raise ApiError("timeout", f"task {task} is still running after {self.timeout} s")
 

@@ -8,9 +8,9 @@ from .api import ApiError, Json, path
 from .run import Run
 
 STATES = {
-    "starting": "running",
-    "running": "running",
-    "paused": "running",
+    "stopped": "stopped",
+    "failed": "stopped",
+    "deleting": "stopped",
     "stopping": "stopping",
     "suspending": "suspended",
     "suspended": "suspended",
@@ -18,7 +18,8 @@ STATES = {
 
 
 def power_of(vm: Json) -> str:
-    return STATES.get(vm["phase"], "stopped")
+    """Any other phase, including one of a newer host, can have a running guest."""
+    return STATES.get(vm["phase"], "running")
 
 
 def wait_for_shutdown(run: Run, vm: Json) -> str:

@@ -184,9 +184,8 @@ def request(vm: Json, wanted: Json, allow_restart: bool) -> Json:
 
 def nics(current: Json, wanted: Json) -> list[Json]:
     entries = [{"network": network} for network in (current | wanted)["networks"]]
-    # Hosts before 0.6.0 refuse the field even if it is false. They have no disconnected NICs.
     positions = wanted.get("disconnected_nics")
-    if positions is not None and (positions or current["disconnected_nics"]):
+    if positions is not None:
         for position, entry in enumerate(entries):
             entry["disconnected"] = position in positions
     return entries
@@ -194,27 +193,9 @@ def nics(current: Json, wanted: Json) -> list[Json]:
 
 def apply(task: Run, vm: Json, body: Json) -> Json:
     """Sends a `VmApply` and waits for its task. In check mode, it is a dry run."""
-    try:
-        reply = task.api.request(
-            "POST", path("vms", vm["id"], "apply"), body | {"dry_run": task.check_mode}
-        )
-    except ApiError as error:
-        if error.code == "not_found":
-            require_apply(task, vm)
-        raise
+    target = path("vms", vm["id"], "apply")
+    reply = task.api.request("POST", target, body | {"dry_run": task.check_mode})
     # The reply to a repeated request has the task, but not the changes.
     task.changed |= bool(reply["changes"] or reply.get("task"))
     task.api.wait(reply.get("task"))
     return reply
-
-
-def require_apply(task: Run, vm: Json) -> None:
-    """Fails unless the cluster has the call and the caller may use it."""
-    try:
-        task.api.request("POST", path("vms", vm["id"], "apply"), {"dry_run": True})
-    except ApiError as error:
-        # A host of version 0.3.0 answers `not_found` for the route itself.
-        if error.code != "not_found" or task.api.find("vms", vm["id"]) is None:
-            raise
-        message = "configuring a VM requires version 0.4.0 on all hosts"
-        raise ApiError("not_ready", message, "update the cluster") from None

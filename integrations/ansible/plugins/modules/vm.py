@@ -9,7 +9,7 @@ from ..module_utils.api import ApiError, Json, path
 from ..module_utils.power import set_power
 from ..module_utils.run import STATE, Run, given, run
 from ..module_utils.sizes import mib
-from ..module_utils.vm_apply import apply, configure, desired_volumes, require_apply, settings
+from ..module_utils.vm_apply import apply, configure, desired_volumes, settings
 from ..module_utils.volumes import boot_volume, create_boot_volume, move_volume, usable_pools
 
 DOCUMENTATION = """
@@ -321,10 +321,6 @@ def create(task: Run) -> None:
     fields, size = settings(options), mib(options["disk_size"])
     # `update` protects the complete VM, so that a failed creation can still be undone.
     fields.pop("deletion_protection", None)
-    # Hosts before 0.6.0 refuse these fields even if they are false.
-    for flag in ("ignore_unknown_msrs", "vmware_tools"):
-        if not fields.get(flag):
-            fields.pop(flag, None)
     if options["networks"] is not None:
         fields["nics"] = [{"network": network} for network in options["networks"]]
     if options["iso"]:
@@ -363,7 +359,8 @@ def create(task: Run) -> None:
 def add_boot_disk(task: Run, vm: Json) -> None:
     task.changed = True
     if not task.check_mode:
-        require_apply(task, vm)
+        # A caller who may not configure the VM must not leave a volume behind.
+        task.api.request("POST", path("vms", vm["id"], "apply"), {"dry_run": True})
         volume = create_boot_volume(task, vm, may_move=required_host(task) is None)
         apply(task, vm, {"disks": [{"volume": volume}]})
 

@@ -274,9 +274,10 @@ pub async fn check_unprotected(cluster: &Cluster, id: &str) -> Result<()> {
 
 fn power(vm: &Value) -> &'static str {
     match text(&vm["phase"]) {
-        "starting" | "running" | "paused" => "running",
+        "stopped" | "stopping" | "failed" | "deleting" => "stopped",
         "suspending" | "suspended" => "suspended",
-        _ => "stopped",
+        // A phase of a newer host can have a running guest.
+        _ => "running",
     }
 }
 
@@ -284,17 +285,9 @@ fn power(vm: &Value) -> &'static str {
 fn settings(state: &Value) -> Value {
     let mut initial = attributes::settings();
     initial.retain(|it| it.name != "deletion_protection");
-    // Hosts before 0.6.0 refuse these fields even if they are false.
-    let is_new = |name| matches!(name, "ignore_unknown_msrs" | "vmware_tools");
-    initial.retain(|it| !is_new(it.name) || state[it.name] == true);
     let mut settings = to_request(&initial, state);
     if given(&state["nics"]).is_some() {
-        let spec = |nic: &Value| {
-            // Hosts before 0.6.0 refuse this field even if it is false.
-            let mut fields = attributes::nic();
-            fields.retain(|it| it.name != "disconnected" || nic[it.name] == true);
-            to_request(&fields, nic)
-        };
+        let spec = |nic: &Value| to_request(&attributes::nic(), nic);
         settings["nics"] = items(&state["nics"]).iter().map(spec).collect();
     }
     if given(&state["cdrom_image_ids"]).is_some() {

@@ -144,12 +144,7 @@ pub fn empty_volume(name: &str, size_mib: u64) -> Result<VolumeCreate> {
 }
 
 pub fn snapshot(name: &str) -> Result<SnapshotCreate> {
-    Ok(SnapshotCreate {
-        name: name.parse()?,
-        memory: false,
-        quiesce: None,
-        description: String::new(),
-    })
+    Ok(SnapshotCreate::new(name.parse()?))
 }
 
 /// Fills all of a LUN with old data, except the ends by which hosts decide that it is blank.

@@ -40,8 +40,9 @@ pub fn check_files(lab: &Lab, current: &Lqx, backup: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives Terraform's VM devices and settings that the release does not know.
-async fn add_new_devices(current: &Lqx, host: &Host) -> Result<()> {
+/// Gives Terraform's VM the machine type that the release does not know, and settings that its
+/// configuration omits.
+async fn add_new_devices(current: &Lqx) -> Result<()> {
     for line in [
         "vm kill tofu",
         "vm upgrade-machine tofu",
@@ -53,11 +54,6 @@ async fn add_new_devices(current: &Lqx, host: &Host) -> Result<()> {
     ] {
         in_time(current, line).await?;
     }
-    // An updated host supports VMware Tools only after the administrator has enabled them.
-    let refusal = current.ends(1, "vm start tofu")?;
-    ensure!(refusal.contains("lqx host vmware-tools"), "{refusal}");
-    current.ends(0, &format!("host vmware-tools {} --enable yes", host.name))?;
-    current.ends(0, &format!("host reboot {}", host.name))?;
     in_time(current, "vm start tofu").await.map(drop)
 }
 
@@ -70,7 +66,7 @@ async fn expect_new_devices(api: &Client, client: &str) -> Result<()> {
     let nic = &vm["nics"][0];
     let expected: [(&Value, Value); 11] = [
         (&vm["phase"], json!("running")),
-        (&vm["machine"], json!("q35-lqx-4")),
+        (&vm["machine"], json!("q35-lqx-5")),
         (&vm["vmware_tools"], json!(true)),
         (&vm["ignore_unknown_msrs"], json!(true)),
         (&vm["serial"], json!("VMware-42")),
@@ -95,7 +91,7 @@ pub async fn check_clients(
     host: &Host,
 ) -> Result<()> {
     automation.check_terraform_state(api, host).await?;
-    add_new_devices(current, host).await?;
+    add_new_devices(current).await?;
     expect_new_devices(api, "the current lqx").await?;
     automation.add_disk_with_terraform().await?;
     expect_new_devices(api, "Terraform").await?;

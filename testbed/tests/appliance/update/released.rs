@@ -405,7 +405,6 @@ async fn update(lab: &mut Lab, older: &Older, released_lqx: PathBuf, pools: &Poo
         let work = site.check_received_points(&api);
         results.push(progress.step("received points", work).await);
     }
-    // This step reboots a host, so it comes last.
     let clients = [&released, &current];
     let work = new_features::check_clients(&api, clients, &automation, &hosts[1]);
     results.push(progress.step("released clients", work).await);

@@ -386,7 +386,7 @@ fn dsdt(plan: &MachinePlan, places: PciPlaces, generation: Option<u64>) -> (Sdt,
     if !plan.ports.is_empty() {
         pci_capabilities(&mut aml, plan.config.machine);
         let root_slots = Vec::from_iter(plan.ejectable().into_values());
-        acpi_slots::describe_all(&mut aml, &plan.ports, &plan.physical_slots(), &root_slots);
+        acpi_slots::describe(&mut aml, &plan.ports, &plan.physical_slots(), &root_slots);
     }
     acpi_slots::describe_fixed(&mut aml, plan);
     super::acpi_names::describe(&mut aml, plan);
@@ -402,7 +402,7 @@ fn dsdt(plan: &MachinePlan, places: PciPlaces, generation: Option<u64>) -> (Sdt,
     );
     let pm = aml::IO::new(layout::PM_PORT, layout::PM_PORT, 1, layout::PM_PORTS as u8);
     let slots = acpi_slots::resource();
-    let cpus = acpi_cpus::resource_at(plan.cpu_events_port());
+    let cpus = acpi_cpus::resource(plan.cpu_events_port());
     let mut reserved: Vec<&dyn Aml> = vec![&ecam, &pm];
     if !plan.ports.is_empty() {
         reserved.push(&slots);
@@ -453,7 +453,7 @@ fn dsdt(plan: &MachinePlan, places: PciPlaces, generation: Option<u64>) -> (Sdt,
 
     let generation = generation.map(|page| {
         let address = page + generation::OFFSET;
-        SDT_HEADER + generation::describe_for(&mut aml, address as u32, plan.config.machine)
+        SDT_HEADER + generation::describe(&mut aml, address as u32, plan.config.machine)
     });
     if plan.can_change_generation_id() {
         generation::describe_event(&mut aml);

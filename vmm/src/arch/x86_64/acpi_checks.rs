@@ -9,10 +9,7 @@ use twox_hash::XxHash64;
 
 use super::acpi::{PciPlaces, Tables};
 use super::layout;
-use crate::config::{
-    Boot, DeviceOptions, DiskBus, DiskConfig, MachineType, NicConfig, TpmConfig, VmmConfig,
-};
-use crate::control::DeviceKind;
+use crate::config::{Boot, DiskBus, DiskConfig, MachineType, NicConfig, TpmConfig, VmmConfig};
 use crate::machine::MachinePlan;
 
 type Options = fn(&mut VmmConfig);
@@ -279,7 +276,11 @@ fn acpica_reads_the_names_of_nics() {
             initrd_fd: None,
             cmdline: String::new(),
         };
-        let nic = |it: u8| NicConfig::over(&it.to_string(), vec![20 + i32::from(it)], [2; 6]);
+        let nic = |it: u8| NicConfig {
+            acpi_index: 0x0100_0b00 + u32::from(it),
+            acpi_label: format!("E{it}"),
+            ..NicConfig::over(&it.to_string(), vec![20 + i32::from(it)], [2; 6])
+        };
         let config = VmmConfig {
             machine,
             nics: (0..3).map(nic).collect(),
@@ -288,15 +289,7 @@ fn acpica_reads_the_names_of_nics() {
             pci_slots: [("nic.2".to_owned(), 30)].into(),
             ..VmmConfig::least(boot, [3, 4, 5, 6])
         };
-        let mut plan = MachinePlan::new(config).unwrap();
-        for number in 0..3 {
-            let options = DeviceOptions {
-                acpi_index: 0x0100_0b00 + number,
-                acpi_label: format!("E{number}"),
-                ..DeviceOptions::default()
-            };
-            (plan.options).set_device(DeviceKind::Nic, &number.to_string(), options);
-        }
+        let plan = MachinePlan::new(config).unwrap();
         let places = PciPlaces::direct(&plan);
         let tables = Tables::new(&plan, places, layout::ACPI, layout::GENERATION);
         assert!(tables.bytes.windows(4).any(|it| it == b"_DSM"));

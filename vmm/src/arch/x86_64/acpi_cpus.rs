@@ -9,7 +9,6 @@ use acpi_tables::{Aml, sdt::Sdt};
 
 use super::acpi::{OEM, REVISION, TABLE};
 use super::acpi_slots::Raw;
-use super::layout;
 use crate::config::MachineType;
 use crate::devices::cpu_events::{EVENT, PORTS};
 use crate::machine::{MachinePlan, RamRange};
@@ -25,13 +24,8 @@ const ENABLED: u32 = 1;
 /// Of a processor: it can be enabled later. Of memory: it can come and go.
 const CAN_COME: u32 = 1 << 1;
 
-/// The ports that the registers take.
-pub fn resource() -> aml::IO {
-    resource_at(layout::CPU_EVENTS_PORT)
-}
-
 /// The ports of the registers, if they begin at `port`.
-pub fn resource_at(port: u16) -> aml::IO {
+pub fn resource(port: u16) -> aml::IO {
     aml::IO::new(port, port, 1, PORTS as u8)
 }
 

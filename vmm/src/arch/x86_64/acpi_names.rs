@@ -4,8 +4,7 @@
 
 use acpi_tables::{Aml, aml};
 
-use crate::config::DeviceOptions;
-use crate::control::DeviceKind;
+use crate::config::NicConfig;
 use crate::machine::{MachinePlan, PluggedDevice, SlotDevice};
 use crate::pci::address;
 
@@ -17,11 +16,9 @@ const DEVICE_NAME: u8 = 7;
 /// Appends a `_DSM` method for each NIC that has an index. The devices of
 /// [`acpi_slots`](super::acpi_slots) must exist.
 pub(super) fn describe(code: &mut Vec<u8>, plan: &MachinePlan) {
-    let named =
-        |id: &str| Some(plan.options.device(DeviceKind::Nic, id)).filter(|it| it.acpi_index != 0);
     for it in &plan.slots {
         if let SlotDevice::Nic(index) = it.device
-            && let Some(options) = named(&plan.config.nics[index].id)
+            && plan.config.nics[index].acpi_index != 0
         {
             let device = format!("_SB_.PCI0.SL{:02X}", it.slot);
             let is_ejectable = plan.ejectable().values().any(|slot| *slot == it.slot);
@@ -29,23 +26,23 @@ pub(super) fn describe(code: &mut Vec<u8>, plan: &MachinePlan) {
                 let address = aml::Name::new("_ADR".into(), &address::acpi(it.slot));
                 aml::Device::new(device.as_str().into(), vec![&address]).to_aml_bytes(code);
             }
-            method(code, &device, &options);
+            method(code, &device, &plan.config.nics[index]);
         }
     }
     for it in &plan.plugged {
         if let PluggedDevice::Nic(nic) = &it.device
-            && let Some(options) = named(&nic.id)
+            && nic.acpi_index != 0
         {
-            method(code, &format!("_SB_.PCI0.RP{:02X}.SLOT", it.slot), &options);
+            method(code, &format!("_SB_.PCI0.RP{:02X}.SLOT", it.slot), nic);
         }
     }
 }
 
-fn method(code: &mut Vec<u8>, device: &str, options: &DeviceOptions) {
+fn method(code: &mut Vec<u8>, device: &str, nic: &NicConfig) {
     let (uuid, function) = (aml::Arg(0), aml::Arg(2));
-    let label = options.acpi_label.encode_utf16().chain([0]);
+    let label = nic.acpi_label.encode_utf16().chain([0]);
     let label = aml::BufferData::new(label.flat_map(u16::to_le_bytes).collect());
-    let name = aml::Package::new(vec![&options.acpi_index, &label]);
+    let name = aml::Package::new(vec![&nic.acpi_index, &label]);
     let functions = aml::BufferData::new(vec![1 << QUERY | 1 << DEVICE_NAME]);
     aml::Method::new(
         format!("{device}._DSM").as_str().into(),

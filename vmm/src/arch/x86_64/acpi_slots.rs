@@ -64,18 +64,9 @@ pub fn describe_fixed(code: &mut Vec<u8>, plan: &MachinePlan) {
     }
 }
 
-/// Appends the slots and the event's method; `_SB_.PCI0` is there.
-pub fn describe(code: &mut Vec<u8>, ports: &[PortPlan]) {
-    describe_numbered(code, ports, &BTreeMap::new());
-}
-
-/// Like [`describe`], with [`MachinePlan::physical_slots`] in place of the ports' own numbers.
-pub fn describe_numbered(code: &mut Vec<u8>, ports: &[PortPlan], numbers: &BTreeMap<u8, u16>) {
-    describe_all(code, ports, numbers, &[]);
-}
-
-/// Like [`describe_numbered`], and also passes on the eject requests for `root_slots`.
-pub(super) fn describe_all(
+/// Appends the slots and the event's method, which also passes on the eject requests for
+/// `root_slots`. `numbers` are [`MachinePlan::physical_slots`]. `_SB_.PCI0` must exist.
+pub fn describe(
     code: &mut Vec<u8>,
     ports: &[PortPlan],
     numbers: &BTreeMap<u8, u16>,

@@ -39,14 +39,10 @@ impl Aml for Address {
     }
 }
 
-/// Appends the device that says where the generation is. Returns where in `code` its address is, four bytes.
-pub fn describe(code: &mut Vec<u8>, address: u32) -> usize {
-    describe_for(code, address, MachineType::Q35Lqx1)
-}
-
-/// Like [`describe`]. After the first machine type the hardware ID is well-formed: it ends in four
-/// hexadecimal digits. Guests match the compatible IDs.
-pub(super) fn describe_for(code: &mut Vec<u8>, address: u32, machine: MachineType) -> usize {
+/// Appends the generation ID device. Returns the offset of its four-byte address in `code`.
+/// After the first machine type the hardware ID is well-formed: it ends in four hexadecimal digits.
+/// Guests match the compatible IDs.
+pub fn describe(code: &mut Vec<u8>, address: u32, machine: MachineType) -> usize {
     let id = match machine {
         MachineType::Q35Lqx1 => "LQXVGEN",
         _ => "LQX0001",
@@ -86,7 +82,7 @@ mod tests {
     fn the_address_is_where_it_is_said_to_be() {
         for address in [0, 1, 0xf_fff0, u32::MAX] {
             let mut code = vec![7; 3];
-            let at = describe(&mut code, address);
+            let at = describe(&mut code, address, MachineType::Q35Lqx1);
             assert_eq!(code[at..at + 4], address.to_le_bytes());
             assert_eq!(code[at - 8..at], *b"ADDR\x12\x08\x02\x0c");
         }

@@ -119,12 +119,7 @@ impl HostCpu {
     ///
     /// # Errors
     /// The host lacks a feature that the model requires.
-    pub fn guest_cpuid(&self, model: &CpuModel) -> Result<CpuId, CpuModelError> {
-        self.guest_cpuid_on(model, MachineType::Q35Lqx4)
-    }
-
-    /// Like [`Self::guest_cpuid`], for a given machine type.
-    pub(crate) fn guest_cpuid_on(
+    pub fn guest_cpuid(
         &self,
         model: &CpuModel,
         machine: MachineType,
@@ -164,7 +159,7 @@ impl HostCpu {
     /// # Errors
     /// The host lacks a feature that the model requires.
     pub fn guest_features(&self, model: &CpuModel) -> Result<Vec<FeatureWord>, CpuModelError> {
-        let guest = self.filtered(self.guest_cpuid(model)?);
+        let guest = self.filtered(self.guest_cpuid(model, MachineType::Q35Lqx5)?);
         Ok(cpu_model::all_words(&guest))
     }
 

@@ -122,14 +122,9 @@ pub(crate) fn allow_vcpus(cpuid: &mut CpuId, vcpus: u8) {
     }
 }
 
-/// Switches on for a vCPU what its leaves promise, and refuses it the rest. To be called before its leaves are set.
-pub fn enable(vcpu: &VcpuFd) -> Result<(), HypervError> {
-    enable_for(vcpu, MachineType::Q35Lqx1)
-}
-
-/// Like [`enable`], but later machine types also tolerate the use of features that the leaves do
-/// not offer. Windows on KVM is tested that way elsewhere.
-pub(crate) fn enable_for(vcpu: &VcpuFd, machine: MachineType) -> Result<(), HypervError> {
+/// Enables what a vCPU's leaves offer. Call it before setting the leaves. Only the first machine type
+/// refuses the features that they do not offer: Windows on KVM is tested without that elsewhere.
+pub fn enable(vcpu: &VcpuFd, machine: MachineType) -> Result<(), HypervError> {
     let enforce = u64::from(machine == MachineType::Q35Lqx1);
     for (cap, first) in [
         (KVM_CAP_HYPERV_SYNIC2, 0),

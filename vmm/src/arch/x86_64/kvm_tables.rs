@@ -15,7 +15,6 @@ use crate::fds;
 
 /// The answers of `/dev/kvm` that determine what a guest can see of the CPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct KvmTables {
     /// `KVM_GET_SUPPORTED_CPUID`: leaf, subleaf, flags, EAX, EBX, ECX and EDX.
     cpuid: Vec<Row<7>>,

@@ -108,7 +108,7 @@ fn strings<'a, const N: usize>(
 ) -> ([u8; N], Vec<&'a str>) {
     let mut all = Vec::new();
     let numbers = defaults.map(|(key, default)| {
-        let text = plan.options.smbios.get(key).map_or(default, String::as_str);
+        let text = plan.config.smbios.get(key).map_or(default, String::as_str);
         if text.is_empty() {
             return 0;
         }
@@ -120,7 +120,7 @@ fn strings<'a, const N: usize>(
 
 /// Firmware describes itself, unless the tables do.
 fn firmware(tables: &mut Vec<u8>, plan: &MachinePlan) {
-    let is_set = plan.options.smbios.keys().any(|it| it.starts_with("bios_"));
+    let is_set = plan.config.smbios.keys().any(|it| it.starts_with("bios_"));
     if plan.has_firmware() && !is_set {
         return;
     }
@@ -159,7 +159,7 @@ fn system(tables: &mut Vec<u8>, plan: &MachinePlan) {
         ("product_family", ""),
     ];
     let ([first @ .., sku, family], strings) = strings(plan, defaults);
-    let uuid = match plan.options.vmware_uuid_order {
+    let uuid = match plan.config.vmware_uuid_order {
         true => uuid,
         false => uuid_fields(uuid),
     };
@@ -220,7 +220,7 @@ fn oem_strings(tables: &mut Vec<u8>, plan: &MachinePlan) {
 /// The sockets are those of CPUID, except for the default ones before `q35-lqx-4`.
 fn processors(tables: &mut Vec<u8>, plan: &MachinePlan) {
     let vcpus = plan.config.vcpus;
-    if plan.config.machine < MachineType::Q35Lqx4 && plan.options.cores_per_socket == 0 {
+    if plan.config.machine < MachineType::Q35Lqx4 && plan.config.cores_per_socket == 0 {
         return processor(tables, 0, (vcpus, vcpus), 0);
     }
     for socket in 0..plan.sockets() {
@@ -481,7 +481,7 @@ mod tests {
     #[test]
     fn strings_replace_the_defaults_and_an_empty_one_is_left_out() {
         let mut plan = plan(firmware(), 256);
-        plan.options.vmware_uuid_order = true;
+        plan.config.vmware_uuid_order = true;
         for (key, text) in [
             ("bios_version", "6.00"),
             ("sys_vendor", "Example, Inc."),
@@ -493,7 +493,7 @@ mod tests {
             ("oem_string_1", "one"),
             ("oem_string_3", "three"),
         ] {
-            plan.options.smbios.insert(key.into(), text.into());
+            plan.config.smbios.insert(key.into(), text.into());
         }
         let seen = read(&tables(&plan));
         let of = |kind: u8| {
@@ -525,12 +525,12 @@ mod tests {
     #[test]
     fn each_socket_has_a_structure_and_the_most_fit_their_area() {
         let mut plan = plan(kernel(), 256);
-        (plan.config.vcpus_max, plan.options.cores_per_socket) = (6, 2);
+        (plan.config.vcpus_max, plan.config.cores_per_socket) = (6, 2);
         let sockets = read(&tables(&plan)).into_iter();
         let sockets = sockets.filter(|it| it.0[0] == PROCESSOR);
         let sockets = Vec::from_iter(sockets.map(|(it, _)| [it[0x18], it[0x23], it[0x24]]));
         assert_eq!(sockets, [[0x41, 2, 2], [0x41, 2, 1], [0, 2, 0]]);
-        (plan.config.vcpus_max, plan.options.cores_per_socket) = (128, 1);
+        (plan.config.vcpus_max, plan.config.cores_per_socket) = (128, 1);
         write(&crate::memory::create(&plan.ram).unwrap(), &plan).unwrap();
     }
 

@@ -53,19 +53,18 @@ pub(crate) fn disable_pmu(kvm: &Kvm, vm: &VmFd) -> Result<(), kvm_ioctls::Error>
 mod tests {
     use super::*;
     use crate::arch::x86_64::smbios;
-    use crate::config::{Boot, MachineType, Options, ToolsConfig, VmmConfig};
+    use crate::config::{Boot, MachineType, ToolsConfig, VmmConfig};
     use crate::machine::MachinePlan;
 
-    fn plan(change: impl Fn(&mut VmmConfig, &mut Options)) -> MachinePlan {
+    fn plan(change: impl Fn(&mut VmmConfig)) -> MachinePlan {
         let boot = Boot::Kernel {
             kernel_fd: 10,
             initrd_fd: None,
             cmdline: String::new(),
         };
-        let (mut config, mut options) = (VmmConfig::least(boot, [3, 4, 5, 6]), Options::default());
-        change(&mut config, &mut options);
-        let plan = MachinePlan::new(config).unwrap();
-        plan.with_options(options).unwrap()
+        let mut config = VmmConfig::least(boot, [3, 4, 5, 6]);
+        change(&mut config);
+        MachinePlan::new(config).unwrap()
     }
 
     #[test]
@@ -88,18 +87,18 @@ mod tests {
 
     #[test]
     fn only_older_machines_on_hosts_without_the_backdoor_keep_their_pmu() {
-        assert!(plan(|config, _| config.machine = MachineType::Q35Lqx3).has_pmu());
-        assert!(!plan(|config, _| config.machine = MachineType::Q35Lqx4).has_pmu());
-        assert!(!plan(|_, options| options.vmware_backdoor = true).has_pmu());
-        assert!(!plan(|_, options| options.vmware_tools = Some(ToolsConfig::new(7))).has_pmu());
+        assert!(plan(|config| config.machine = MachineType::Q35Lqx3).has_pmu());
+        assert!(!plan(|config| config.machine = MachineType::Q35Lqx4).has_pmu());
+        assert!(!plan(|config| config.vmware_backdoor = true).has_pmu());
+        assert!(!plan(|config| config.vmware_tools = Some(ToolsConfig::new(7))).has_pmu());
     }
 
     #[test]
     fn the_product_names_vmware_unless_the_vm_has_hyper_v_or_its_own_name() {
         let names_vmware = |hyperv, name: Option<&str>| {
-            let tables = smbios::tables(&plan(|config, options| {
-                (config.hyperv, options.vmware_tools) = (hyperv, Some(ToolsConfig::new(7)));
-                (options.smbios).extend(name.map(|it| ("product_name".into(), it.into())));
+            let tables = smbios::tables(&plan(|config| {
+                (config.hyperv, config.vmware_tools) = (hyperv, Some(ToolsConfig::new(7)));
+                (config.smbios).extend(name.map(|it| ("product_name".into(), it.into())));
             }));
             String::from_utf8_lossy(&tables).contains("VMware")
         };

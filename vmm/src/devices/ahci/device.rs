@@ -161,18 +161,6 @@ impl Ahci {
     /// worker thread has applied its system call filter when this returns.
     pub fn with_disk(
         config: &SataConfig,
-        backend: Box<dyn DiskBackend>,
-        memory: Arc<GuestMemory>,
-        interrupts: Arc<Interrupts>,
-        place: (BusKind, u64),
-    ) -> Result<(Self, Controls, DiskCounters), CreateAhciError> {
-        let identity = DiskIdentity::default();
-        Self::with_disk_as(config, &identity, backend, memory, interrupts, place)
-    }
-
-    /// Like [`Self::with_disk`], for a disk with an identity.
-    pub(crate) fn with_disk_as(
-        config: &SataConfig,
         identity: &DiskIdentity,
         backend: Box<dyn DiskBackend>,
         memory: Arc<GuestMemory>,

@@ -28,8 +28,8 @@ use crate::devices::common::throttle::Throttle;
 use crate::devices::common::wait::{Trigger, Waiter};
 use crate::disk::transfer::{Ended, Transfer};
 use crate::disk::{Access, Blocks, DiskBackend, DiskOp, IoVec};
+use crate::pause::Resets;
 use crate::rate_limit::Clock;
-use crate::standstill::Resets;
 
 /// The largest request to the backend. Longer commands are split.
 const CHUNK: usize = 1 << 20;

@@ -16,10 +16,10 @@ use crate::disk::{Access, DiskOp};
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
+use crate::pause::Resets;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::save::part::Part;
-use crate::standstill::Resets;
 
 const LIST: u64 = 0x1000;
 const TABLE: u64 = 0x3000;
@@ -68,8 +68,15 @@ impl Driver {
         let (memory, backend) = (memory(), Box::new(FakeDisk::over(&script)));
         let interrupts = Arc::new(Interrupts::new(Arc::new(FakeLinks::default())));
         let place = (BusKind::Root, ADDRESS);
-        let (ahci, controls, _) =
-            Ahci::with_disk(&config, backend, memory.clone(), interrupts, place).unwrap();
+        let (ahci, controls, _) = Ahci::with_disk(
+            &config,
+            &Default::default(),
+            backend,
+            memory.clone(),
+            interrupts,
+            place,
+        )
+        .unwrap();
         Self {
             ahci,
             controls,

@@ -10,10 +10,10 @@ use super::ncq::NcqState;
 use super::packet::Drive;
 use super::window::Page;
 use crate::metrics::Counter;
+use crate::pause::{ResetHold, Resets};
 use crate::pci::intx::IntxLine;
 use crate::pci::msi::MsiLine;
 use crate::save::part::RestorePartError;
-use crate::standstill::{ResetHold, Resets};
 
 /// Most drives: as many ports as Intel's controller has.
 pub const PORTS_MAX: usize = 6;

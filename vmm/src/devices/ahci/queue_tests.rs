@@ -17,9 +17,9 @@ use crate::dirty::{GuestLog, Logged, Tracker};
 use crate::disk::{self, DiskOp};
 use crate::lease::now_ms;
 use crate::machine::RamRange;
+use crate::pause::PauseConditions;
 use crate::pci::PciFunction;
 use crate::save::part::Part;
-use crate::standstill::Standstill;
 
 const READ: u8 = 0x60;
 const WRITE: u8 = 0x61;
@@ -320,7 +320,7 @@ fn a_save_ends_the_commands_in_flight_and_keeps_the_throttled_ones() {
 
 #[test]
 fn queued_commands_wait_for_the_lease_and_for_free_space() {
-    let (mut driver, standstill) = (QueueDriver::new(), Standstill::new(Some(0)).unwrap());
+    let (mut driver, standstill) = (QueueDriver::new(), PauseConditions::new(Some(0)).unwrap());
     let backend = disk::bind(driver.reopen(), &standstill, OnDiskError::Report).unwrap();
     driver.disk = SteppedDisk::over(backend, true, Arc::clone(&driver.memory));
     driver.restart();

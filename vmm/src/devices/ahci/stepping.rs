@@ -12,8 +12,8 @@ use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
+use crate::pause::Resets;
 use crate::pci::express::BusKind;
-use crate::standstill::Resets;
 
 /// Where its BAR is.
 pub(crate) const ADDRESS: u64 = 0xd000_0000;

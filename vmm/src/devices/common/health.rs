@@ -122,10 +122,10 @@ impl HealthBoard {
     /// The stopped devices, sorted by name.
     pub(crate) fn stopped(&self) -> Vec<StoppedDevice> {
         let stopped = |(name, entry): (&String, &Weak<Entry>)| {
-            Some(StoppedDevice::new(
-                name.clone(),
-                Health(entry.upgrade()?).cause()?,
-            ))
+            Some(StoppedDevice {
+                name: name.clone(),
+                cause: Health(entry.upgrade()?).cause()?,
+            })
         };
         lock(&self.devices).iter().filter_map(stopped).collect()
     }
@@ -142,7 +142,12 @@ mod tests {
     #[test]
     fn a_device_is_listed_from_its_stop_until_its_reset_or_removal() {
         let (board, health) = (Arc::<HealthBoard>::default(), Health::default());
-        let listed = |cause: &str| vec![StoppedDevice::new("disk.root".into(), cause.into())];
+        let listed = |cause: &str| {
+            vec![StoppedDevice {
+                name: "disk.root".into(),
+                cause: cause.into(),
+            }]
+        };
         board.add("disk.root", &health);
         health.restore(true);
         let wake = board.subscribe(Wake::new().unwrap());

@@ -172,25 +172,6 @@ impl E1000e {
         config: &NetConfig,
         backend: Arc<dyn NetBackend>,
         wiring: Wiring,
-    ) -> Result<Self, CreateE1000eError> {
-        Self::for_machine(config, backend, wiring, MachineType::Q35Lqx1)
-    }
-
-    /// Like [`Self::new`], with the features of a machine type.
-    pub fn for_machine(
-        config: &NetConfig,
-        backend: Arc<dyn NetBackend>,
-        wiring: Wiring,
-        machine: MachineType,
-    ) -> Result<Self, CreateE1000eError> {
-        Self::of_model(config, backend, wiring, machine, NicModel::E1000e)
-    }
-
-    /// Like [`Self::for_machine`], for either of the two chips.
-    pub(crate) fn of_model(
-        config: &NetConfig,
-        backend: Arc<dyn NetBackend>,
-        wiring: Wiring,
         machine: MachineType,
         model: NicModel,
     ) -> Result<Self, CreateE1000eError> {

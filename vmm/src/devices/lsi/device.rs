@@ -16,6 +16,7 @@ use crate::devices::common::health::Health;
 use crate::devices::pvscsi::{CreatePvscsiError, Wiring};
 use crate::devices::scsi::worker::{Start, Targets, Worker};
 use crate::metrics::Counter;
+use crate::pause::Resets;
 use crate::pci::bars::MemoryBar;
 use crate::pci::config_space::Identity;
 use crate::pci::express::BusKind;
@@ -24,7 +25,6 @@ use crate::pci::intx::IntxLine;
 use crate::pci::msi::Msi;
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::standstill::Resets;
 
 /// SeaBIOS and EDK II use the registers through ports, and operating systems through memory.
 const PORTS_BAR: u8 = 0;

@@ -10,16 +10,18 @@ use super::unit::*;
 use super::{Lsi, Model};
 use crate::config::RateLimits;
 use crate::devices::common::test_memory::memory;
-use crate::devices::pvscsi::{Attached, TargetConfig, Wiring};
-use crate::devices::scsi::worker::{Start, Worker};
+use crate::devices::pvscsi::Wiring;
+use crate::devices::scsi::disk::TargetConfig;
+use crate::devices::scsi::worker::{Attached, Start, Worker};
 use crate::disk::fake::{FakeDisk, Script};
 use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
+use crate::pause::Resets;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
-use crate::standstill::Resets;
+use crate::rate_limit::Clock;
 
 const REQUESTS: u64 = 0x2_0000;
 pub(crate) const REPLIES: u32 = 0x3000;
@@ -201,7 +203,8 @@ impl Bench {
             access: Access::ReadWrite,
             limits: RateLimits::default(),
         };
-        let attached = self.device.targets().attach(target, &config, backend);
+        let (targets, clock) = (self.device.targets(), Clock::monotonic());
+        let attached = targets.attach(target, &config, &Default::default(), backend, clock);
         attached.unwrap()
     }
 

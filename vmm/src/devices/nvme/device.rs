@@ -150,15 +150,6 @@ impl Nvme {
     /// An idle controller over `backend`. Its thread has restricted itself when this returns.
     pub fn new(
         config: &NvmeConfig,
-        backend: Box<dyn DiskBackend>,
-        wiring: Wiring,
-    ) -> Result<Self, CreateNvmeError> {
-        Self::with_identity(config, &DiskIdentity::default(), backend, wiring)
-    }
-
-    /// Like [`Self::new`], for a disk with an identity.
-    pub(crate) fn with_identity(
-        config: &NvmeConfig,
         identity: &DiskIdentity,
         backend: Box<dyn DiskBackend>,
         wiring: Wiring,

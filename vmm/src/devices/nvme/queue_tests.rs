@@ -122,7 +122,7 @@ fn the_whole_controller_writes_to_a_file_and_is_reset() {
         access: Access::ReadWrite,
         limits: RateLimits::default(),
     };
-    let mut nvme = Nvme::new(&config, backend, wiring).unwrap();
+    let mut nvme = Nvme::new(&config, &Default::default(), backend, wiring).unwrap();
     for round in 0..2 {
         nvme.config_write(4, &[0b110, 0]);
         mem.write_slice(&[0; 4 << 12], GuestAddress(QUEUES))

@@ -24,6 +24,7 @@ use crate::devices::scsi::worker::{Start, Targets, Worker};
 use crate::interrupt::{EventLinks, InterruptError, Interrupts};
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;
+use crate::pause::Resets;
 use crate::pci::bars::{BarError, MemoryBar};
 use crate::pci::config_space::{Identity, NoRoom};
 use crate::pci::express::BusKind;
@@ -35,7 +36,6 @@ use crate::pci::msi::Msi;
 use crate::pci::msix::Msix;
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::standstill::Resets;
 
 /// VMware's own values. Windows selects its boot driver by the subsystem and the revision too.
 const IDENTITY: Identity = Identity {

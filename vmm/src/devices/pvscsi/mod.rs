@@ -27,6 +27,3 @@ mod outage_tests;
 mod tests;
 
 pub use device::{CreatePvscsiError, Pvscsi, Wiring};
-
-pub use super::scsi::disk::TargetConfig;
-pub use super::scsi::worker::{AttachError, Attached, Targets};

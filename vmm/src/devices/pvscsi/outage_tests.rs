@@ -7,9 +7,9 @@ use crate::devices::common::test_outage::{Outage, STORED, wait_until};
 use crate::disk::fake::FakeDisk;
 use crate::disk::{self, Access};
 use crate::lease::FOR_GOOD;
+use crate::pause::PauseConditions;
 use crate::pci::PciFunction;
 use crate::save::part::Part;
-use crate::standstill::Standstill;
 
 const READ: u8 = 0x28;
 const WRITE: u8 = 0x2a;
@@ -95,7 +95,7 @@ fn resetting_a_healthy_disk_does_not_wait_for_a_hung_one() {
 
 #[test]
 fn a_reset_waits_for_an_expired_lease() {
-    let (mut bench, standstill) = (Bench::threaded(), Standstill::new(Some(0)).unwrap());
+    let (mut bench, standstill) = (Bench::threaded(), PauseConditions::new(Some(0)).unwrap());
     let (backend, script) = FakeDisk::new(DISK_BYTES);
     let backend = disk::bind(Box::new(backend), &standstill, OnDiskError::Report).unwrap();
     bench.attach_backend(0, backend, Access::ReadWrite);

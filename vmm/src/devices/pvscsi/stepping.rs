@@ -6,20 +6,20 @@ use std::sync::{Arc, Mutex};
 use vm_memory::{Bytes, GuestAddress};
 
 use super::device::*;
-use super::{Attached, TargetConfig};
 use crate::config::RateLimits;
 use crate::devices::common::test_memory::memory;
 use crate::devices::common::test_outage::wait_until;
-use crate::devices::scsi::worker::Worker;
+use crate::devices::scsi::disk::TargetConfig;
+use crate::devices::scsi::worker::{Attached, Worker};
 use crate::disk::fake::{FakeDisk, Script};
 use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;
+use crate::pause::Resets;
 use crate::pci::PciFunction;
 use crate::pci::express::BusKind;
 use crate::rate_limit::Clock;
-use crate::standstill::Resets;
 
 pub(crate) const BAR_ADDRESS: u64 = 0xc000_0000;
 /// The page of indices, and one page for each ring.
@@ -147,7 +147,7 @@ impl Bench {
         };
         let clock = Clock::Hand(self.clock.clone());
         let targets = self.device.targets();
-        let attached = targets.attach_as(target, &config, &Default::default(), backend, clock);
+        let attached = targets.attach(target, &config, &Default::default(), backend, clock);
         attached.unwrap()
     }
 

@@ -85,23 +85,8 @@ trait Attach: Send + Sync {
 }
 
 impl Targets {
-    /// Attaches a disk as `target`, and notifies a running driver.
+    /// Attaches a disk as the target `number`, and notifies a running driver.
     pub fn attach(
-        &self,
-        target: u8,
-        config: &TargetConfig,
-        backend: Box<dyn DiskBackend>,
-    ) -> Result<Attached, AttachError> {
-        self.attach_as(
-            target,
-            config,
-            &DiskIdentity::default(),
-            backend,
-            Clock::monotonic(),
-        )
-    }
-
-    pub(crate) fn attach_as(
         &self,
         number: u8,
         config: &TargetConfig,

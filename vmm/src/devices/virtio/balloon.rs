@@ -28,8 +28,8 @@ use super::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use super::event_loop;
-use super::fault::FaultLog;
 use super::worker::Worker;
+use crate::devices::common::fault::FaultLog;
 use crate::memory::holds::Holds;
 use crate::metrics::Counter;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};

@@ -9,7 +9,7 @@ use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueT};
 use vm_memory::{Address, Bytes, GuestAddress, GuestMemoryBackend};
 
 use crate::devices::common::segments::RegionCache;
-pub use crate::devices::common::segments::{Segment, Segments};
+use crate::devices::common::segments::{Segment, Segments};
 use crate::memory::GuestMemory;
 
 /// The driver has made a queue unusable: the device stops it and asks to be reset.

@@ -146,11 +146,6 @@ impl CommonConfig {
         self.status
     }
 
-    /// The number of queues.
-    pub fn queue_count(&self) -> usize {
-        self.queues.len()
-    }
-
     /// Back to the beginning of the conversation.
     pub fn reset(&mut self) {
         let sizes: Vec<u16> = self.queues.iter().map(|queue| queue.size_max).collect();

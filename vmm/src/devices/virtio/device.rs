@@ -287,13 +287,9 @@ impl VirtioInterrupt {
             .signal(self.config_vector.load(Ordering::Relaxed));
     }
 
-    /// The device cannot go on before the driver resets it (virtio 1.3 §2.1.2).
-    pub fn fail(&self) {
-        self.fail_with(&"the device needs a reset");
-    }
-
-    /// Like [`Self::fail`], with the cause that the control socket reports.
-    pub(super) fn fail_with(&self, cause: &dyn std::fmt::Display) {
+    /// Stops the device until the driver resets it (virtio 1.3 §2.1.2). The control socket reports
+    /// the cause.
+    pub fn fail(&self, cause: &dyn std::fmt::Display) {
         self.health.stop(cause);
         if !self.needs_reset.swap(true, Ordering::Relaxed) {
             self.signal_config();

@@ -15,11 +15,11 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::chain::BrokenQueue;
 use super::device::{Activation, ActiveQueue};
-use super::fault::FaultLog;
 use super::queues::Queues;
-use super::wait::{Trigger, Waiter};
 use super::worker::{QueueWorker, ServeError, Worker, idle_until};
+use crate::devices::common::fault::FaultLog;
 use crate::devices::common::polling::Polling;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::seccomp::ThreadKind;
 
 const STOP: u64 = u64::MAX;
@@ -149,6 +149,6 @@ impl<H: QueueHandler> EventLoop<H> {
 
     fn fail(&self, queues: &Queues, error: &ServeError) {
         self.handler.faults().report(error);
-        queues.interrupt.fail_with(error);
+        queues.interrupt.fail(error);
     }
 }

@@ -12,9 +12,9 @@ use super::device::{
 };
 use super::event_loop::{Next, QueueHandler};
 use super::queues::Queues;
-use super::wait::Waiter;
 use super::worker::ServeError;
 pub(crate) use crate::devices::common::test_memory::memory;
+use crate::devices::common::wait::Waiter;
 use crate::interrupt::Interrupts;
 use crate::interrupt::fake::FakeLinks;
 use crate::memory::GuestMemory;

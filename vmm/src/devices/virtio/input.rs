@@ -18,10 +18,10 @@ use super::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use super::event_loop::{self, Next, QueueHandler, WAKE};
-use super::fault::FaultLog;
 use super::queues::{Outcome, Queues};
-use super::wait::{Trigger, Waiter};
 use super::worker::{ServeError, Worker};
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::devices::input::keys;
 use crate::metrics::Counter;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};

@@ -10,9 +10,10 @@ use vmm_sys_util::eventfd::EventFd;
 use super::block::{Block, BlockConfig};
 use super::device::{VirtioDevice, VirtioInterrupt};
 use super::harness::{DriverRing, WRITE, activation, counter, memory};
-use super::net::{Net, NetConfig};
+use super::net::Net;
 use super::rng::Rng;
 use crate::config::RateLimits;
+use crate::devices::common::NetConfig;
 use crate::disk::fake::{FakeDisk, Script};
 use crate::disk::{Access, DiskBackend};
 use crate::net::fake::FakeNet;
@@ -24,6 +25,10 @@ const DATA: u64 = 0x2_0000;
 const PAGE: u32 = 4096;
 
 type Buffer = (u64, u32, u16);
+
+fn scsi_disk(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> std::io::Result<Block> {
+    Block::scsi(config, &Default::default(), vec![backend])
+}
 
 /// A driver that uses the last of a device's first few queues.
 struct Driver {
@@ -130,7 +135,7 @@ fn transfer(opcode: u8, pages: u32) -> [u8; 9] {
 
 #[test]
 fn vioscsi_finds_the_disk_and_no_other_unit() {
-    let (mut driver, _) = disk(Block::scsi, 2);
+    let (mut driver, _) = disk(scsi_disk, 2);
     // The driver addresses only targets and units below the reported maximums.
     let (targets, units) = (driver.config(28) >> 16, driver.config(32));
     assert_eq!((targets, units), (1, 1));
@@ -150,7 +155,7 @@ fn vioscsi_finds_the_disk_and_no_other_unit() {
 
 #[test]
 fn the_largest_requests_of_vioscsi_succeed() {
-    let (mut driver, script) = disk(Block::scsi, 2);
+    let (mut driver, script) = disk(scsi_disk, 2);
     // The driver ignores `seg_max`, and applies `max_sectors` unless that is 0 or 0xffff.
     let pages = match driver.config(8) {
         0 | 0xffff => 512,
@@ -171,7 +176,7 @@ fn the_largest_requests_of_vioscsi_succeed() {
 
 #[test]
 fn windows_can_verify_and_lock_a_scsi_disk() {
-    let (mut driver, _) = disk(Block::scsi, 2);
+    let (mut driver, _) = disk(scsi_disk, 2);
     assert_eq!(driver.scsi(0, &transfer(0x2f, 1), &[]), [0; 3]);
     assert_eq!(driver.scsi(0, &[0x1e, 0, 0, 0, 1], &[]), [0; 3]);
     assert_eq!(
@@ -183,7 +188,7 @@ fn windows_can_verify_and_lock_a_scsi_disk() {
 
 #[test]
 fn a_scsi_request_with_too_many_descriptors_fails_alone() {
-    let (mut driver, script) = disk(Block::scsi, 2);
+    let (mut driver, script) = disk(scsi_disk, 2);
     for (opcode, flags) in [(0x2a, 0), (0x28, WRITE)] {
         let response = driver.scsi(0, &transfer(opcode, 1022), &scattered(1022, flags));
         assert_eq!(response, [0, 2, 4]);

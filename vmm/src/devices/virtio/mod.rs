@@ -37,11 +37,11 @@ pub(crate) mod harness;
 #[cfg(test)]
 mod limit_tests;
 
-pub use super::common::{Controls, fault, throttle, wait};
 pub use device::VirtioDevice;
 pub use transport::{BAR_SIZE, VirtioPci};
 
-use crate::config::{DiskBus, DiskConfig, DiskFormat, DiskIdentity, MachineType, NicConfig};
+use crate::config::{DiskBus, DiskConfig, DiskFormat, MachineType, NicConfig};
+use crate::devices::common::{Controls, NetConfig};
 use crate::disk::on_demand::{self, MapError, PresenceMap};
 use crate::disk::qcow2::Format;
 use crate::disk::{self, Access, DiskBackend, OpenDiskError};
@@ -49,7 +49,7 @@ use crate::memory::holds::Holds;
 use crate::net::NetBackend;
 use crate::net::tap::{OpenTapError, Tap};
 use crate::net::vhost::Vhost;
-use crate::standstill::Standstill;
+use crate::pause::PauseConditions;
 
 /// A device could not be made of its configuration and descriptors.
 #[derive(Debug, thiserror::Error)]
@@ -111,7 +111,7 @@ pub fn open_volume(
     config: &DiskConfig,
     volume: OwnedFd,
     mut below: Vec<OwnedFd>,
-    standstill: &Standstill,
+    standstill: &PauseConditions,
 ) -> Result<Box<dyn DiskBackend>, CreateDeviceError> {
     let format = |format| match format {
         DiskFormat::Raw => Format::Raw,
@@ -138,9 +138,9 @@ pub fn open_volume(
         },
         key: config.key.clone(),
     };
-    let Standstill { disks, lease, .. } = standstill;
+    let PauseConditions { disks, lease, .. } = standstill;
     let (min_size, physical) = (config.size_bytes.unwrap_or(0), config.physical_sector_size);
-    let opened = disks.open_with_sectors(&config.id, chain, min_size, physical, lease);
+    let opened = disks.open(&config.id, chain, min_size, physical, lease);
     let sized = opened.and_then(|backend| match map {
         Some(map) => on_demand::bind(&config.id, backend, map, standstill, config.on_error),
         None => disk::bind(backend, standstill, config.on_error).map_err(OpenDiskError::Bind),
@@ -148,36 +148,14 @@ pub fn open_volume(
     sized.map_err(failed)
 }
 
-/// An idle disk over `volume` and what lies `below` it, and the ways to change it. Starts its worker thread.
+/// An idle disk over `volume` and the files `below` it, and its controls. Starts up to `threads`
+/// worker threads, and at most one per queue. Several threads require io_uring, and take overlays
+/// only through the disk's handle.
 pub fn block(
     config: &DiskConfig,
     volume: OwnedFd,
     below: Vec<OwnedFd>,
-    standstill: &Standstill,
-) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    block_with_threads(config, volume, below, standstill, 1)
-}
-
-/// Like [`block()`], with up to `threads` worker threads, and at most one per queue. Several threads
-/// require io_uring, and take overlays only through the disk's handle.
-pub fn block_with_threads(
-    config: &DiskConfig,
-    volume: OwnedFd,
-    below: Vec<OwnedFd>,
-    standstill: &Standstill,
-    threads: u8,
-) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    let identity = DiskIdentity::default();
-    block_as(config, &identity, volume, below, standstill, threads)
-}
-
-/// Like [`block_with_threads`], for a disk with an identity.
-pub(crate) fn block_as(
-    config: &DiskConfig,
-    identity: &DiskIdentity,
-    volume: OwnedFd,
-    below: Vec<OwnedFd>,
-    standstill: &Standstill,
+    standstill: &PauseConditions,
     threads: u8,
 ) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
     let id = config.id.clone();
@@ -195,9 +173,9 @@ pub(crate) fn block_as(
     };
     let wanted = block::BlockConfig {
         id: id.clone(),
-        serial: match identity.serial.is_empty() {
+        serial: match config.identity.serial.is_empty() {
             true => config.serial.clone(),
-            false => identity.serial.clone(),
+            false => config.identity.serial.clone(),
         },
         access,
         queues: config.queues.unwrap_or(1).into(),
@@ -205,7 +183,7 @@ pub(crate) fn block_as(
     };
     let device = lanes
         .and_then(|lanes| match config.bus == DiskBus::Scsi {
-            true => block::Block::scsi_with_lanes(&wanted, identity, lanes),
+            true => block::Block::scsi(&wanted, &config.identity, lanes),
             false => block::Block::with_lanes(&wanted, lanes),
         })
         .map_err(|source| CreateDeviceError::Worker { id, source })?;
@@ -238,8 +216,8 @@ pub fn open_taps(
 }
 
 /// What of its configuration is a NIC's own, of any model.
-pub fn nic_config(config: &NicConfig) -> net::NetConfig {
-    net::NetConfig {
+pub fn nic_config(config: &NicConfig) -> NetConfig {
+    NetConfig {
         id: config.id.clone(),
         mac: config.mac,
         mtu: config.mtu,
@@ -248,17 +226,9 @@ pub fn nic_config(config: &NicConfig) -> net::NetConfig {
     }
 }
 
-/// An idle NIC with a queue pair for each of its taps, which are queues of one tap device, and the ways to change it. `fds` are as for
-/// [`open_taps`]. Starts a worker thread for each pair.
+/// An idle NIC with a queue pair for each result of [`open_taps`], and its controls. Starts a worker
+/// thread for each pair.
 pub fn net(
-    config: &NicConfig,
-    fds: Vec<OwnedFd>,
-) -> Result<(Box<dyn VirtioDevice>, Controls), CreateDeviceError> {
-    net_over(config, open_taps(config, fds)?, MachineType::default())
-}
-
-/// Like [`net`], over taps that are open already, and for any machine type.
-pub(crate) fn net_over(
     config: &NicConfig,
     backends: Vec<Arc<dyn NetBackend>>,
     machine: MachineType,
@@ -287,13 +257,6 @@ pub fn rng() -> Result<Box<dyn VirtioDevice>, CreateDeviceError> {
 /// An idle device with these named ports, each with its listening socket, and their doors. Starts its worker thread.
 pub fn console(
     ports: Vec<(String, OwnedFd)>,
-) -> Result<(Box<dyn VirtioDevice>, Vec<console::Door>), CreateDeviceError> {
-    console_for(ports, MachineType::default())
-}
-
-/// Like [`console()`], for any machine type.
-pub(crate) fn console_for(
-    ports: Vec<(String, OwnedFd)>,
     machine: MachineType,
 ) -> Result<(Box<dyn VirtioDevice>, Vec<console::Door>), CreateDeviceError> {
     let made = console::Console::new(ports);
@@ -305,12 +268,7 @@ pub(crate) fn console_for(
 }
 
 /// An idle device whose clients come to this listening socket. Starts its worker thread.
-pub fn vsock(listener: OwnedFd) -> Result<Box<dyn VirtioDevice>, CreateDeviceError> {
-    vsock_for(listener, MachineType::Q35Lqx1)
-}
-
-/// Like [`vsock()`], for any machine type.
-pub(crate) fn vsock_for(
+pub fn vsock(
     listener: OwnedFd,
     machine: MachineType,
 ) -> Result<Box<dyn VirtioDevice>, CreateDeviceError> {

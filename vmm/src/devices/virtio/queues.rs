@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::chain::{self, BrokenQueue, Buffers, CHAIN_MAX, Gathered};
 use super::device::{Activation, ActiveQueue, VirtioInterrupt};
 use super::event_loop::WAKE;
-use super::wait::{Trigger, Waiter};
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::memory::GuestMemory;
 
 /// What a worker owns between an activation and the next stop.

@@ -7,10 +7,10 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::device::{ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature};
 use super::event_loop::{self, Next, QueueHandler};
-use super::fault::FaultLog;
 use super::queues::Queues;
-use super::wait::Waiter;
 use super::worker::{ServeError, Worker};
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::wait::Waiter;
 use crate::metrics::Counter;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
 use crate::seccomp::ThreadKind;

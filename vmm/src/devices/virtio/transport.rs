@@ -296,7 +296,7 @@ impl VirtioPci {
 
     fn refuse(&self, cause: &dyn std::fmt::Display) {
         self.counters.refused_activations.count();
-        self.interrupt.fail_with(cause);
+        self.interrupt.fail(cause);
     }
 
     /// A reset by the driver: the device forgets everything but its PCI configuration.

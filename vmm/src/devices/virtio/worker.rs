@@ -13,8 +13,8 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::chain::BrokenQueue;
 use super::device::{ActivateError, Activation, ActiveQueue};
-use super::wait::{Trigger, Waiter};
-pub use crate::devices::common::Bell;
+use crate::devices::common::Bell;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::seccomp::{self, ThreadKind};
 
 /// The body of a worker thread. All devices of this crate use the shared event loop.

@@ -38,7 +38,7 @@ fn open_in(
 ) -> (Vec<Box<dyn DiskBackend>>, DiskHandle) {
     let mut chain = volume.chain(Access::ReadWrite);
     chain.key = key;
-    let disk = vm.disks.open("d", chain, SIZE, &vm.lease).unwrap();
+    let disk = vm.disks.open("d", chain, SIZE, None, &vm.lease).unwrap();
     let disk = bind(disk, vm, OnDiskError::Report).unwrap();
     let handle = vm.disks.get("d").unwrap();
     (split(disk, handle.clone(), None, 3).unwrap(), handle)

@@ -26,7 +26,7 @@ use crate::lease::Lease;
 
 fn open(disks: &Disks, id: &str, volume: &Volume) -> Box<dyn DiskBackend> {
     let chain = volume.chain(Access::ReadWrite);
-    disks.open(id, chain, 0, &Lease::default()).unwrap()
+    disks.open(id, chain, 0, None, &Lease::default()).unwrap()
 }
 
 fn id(number: u64) -> CheckpointId {

@@ -92,7 +92,6 @@ impl Cover {
 }
 
 /// See [`DiskBackend::frozen`].
-#[doc(hidden)]
 pub struct Frozen(Files);
 
 enum Files {

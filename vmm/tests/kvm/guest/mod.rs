@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 use rustix::cmsg_space;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use vmm::config::{
-    Boot, BootDevice, CdromConfig, CpuModel, DiskConfig, ExtendedConfig, FolderConfig, HugePages,
-    MachineType, NicConfig, NicModel, OnPanic, Options, PortConfig, TpmConfig, VmmConfig,
+    Boot, BootDevice, CdromConfig, CpuModel, DiskConfig, FolderConfig, HugePages, MachineType,
+    NicConfig, NicModel, OnPanic, PortConfig, ToolsConfig, TpmConfig, VmmConfig,
 };
 use vmm::control::{
     Answer, Event, ExitReason, Message, Operation, Outcome, Refusal, Request, Status,
@@ -150,8 +150,11 @@ pub struct Spec {
     pub rtc_offset_seconds: i64,
     pub usb_tablet: bool,
     pub slot_numbers: Vec<(&'static str, u16)>,
-    /// A caller of [`Guest::start_with`] passes these on itself.
-    pub options: Options,
+    pub ignore_unknown_msrs: bool,
+    pub cores_per_socket: u8,
+    pub vmware_uuid_order: bool,
+    pub smbios: Vec<(&'static str, &'static str)>,
+    pub vmware_tools: Option<ToolsConfig>,
 }
 
 impl Spec {
@@ -197,7 +200,11 @@ impl Spec {
             usb_tablet: false,
             saved_key: None,
             slot_numbers: vec![],
-            options: Options::default(),
+            ignore_unknown_msrs: false,
+            cores_per_socket: 0,
+            vmware_uuid_order: false,
+            smbios: vec![],
+            vmware_tools: None,
         }
     }
 
@@ -260,12 +267,9 @@ pub fn connect(address: &SocketAddr) -> UnixStream {
 impl Guest {
     /// Builds and runs a machine on a thread of its own.
     pub fn start(kvm: File, spec: Spec) -> Self {
-        let options = spec.options.clone();
         Self::start_with(kvm, spec, |config| {
-            let mut config = ExtendedConfig::from(config);
-            config.options = options;
             let builder = std::thread::Builder::new().name("vmm".into());
-            Some(builder.spawn(move || vmm::run_extended(config)).unwrap())
+            Some(builder.spawn(move || vmm::run(config)).unwrap())
         })
     }
 
@@ -352,6 +356,13 @@ impl Guest {
             slot_numbers: (spec.slot_numbers.into_iter())
                 .map(|(key, number)| (key.to_owned(), number))
                 .collect(),
+            ignore_unknown_msrs: spec.ignore_unknown_msrs,
+            cores_per_socket: spec.cores_per_socket,
+            vmware_uuid_order: spec.vmware_uuid_order,
+            vmware_tools: spec.vmware_tools,
+            smbios: (spec.smbios.into_iter())
+                .map(|(key, text)| (key.to_owned(), text.to_owned()))
+                .collect(),
             ..VmmConfig::least(boot, fds)
         };
         // Connections wait in the listeners' backlogs until the machine is built.
@@ -425,16 +436,11 @@ impl Guest {
 
     /// What another process needs to have the machine, the other end of its socket included; and this end.
     pub fn inventory(&mut self) -> (VmmConfig, UnixStream) {
-        let (config, socket) = self.extended_inventory();
-        (config.base, socket)
-    }
-
-    fn extended_inventory(&mut self) -> (ExtendedConfig, UnixStream) {
         let (to, from) = UnixStream::pair().unwrap();
         let sent = self.ask_with(Operation::Inventory, &[to.as_fd()]);
         assert_eq!(sent.unwrap(), Answer::Done);
         drop(to);
-        let (mut config, mut fds) = vmm::inventory::receive_extended(&from).unwrap();
+        let (mut config, mut fds) = vmm::inventory::receive(&from).unwrap();
         let (socket, others) = UnixStream::pair().unwrap();
         fds.push(others.into());
         let fds: Vec<_> = fds.into_iter().map(IntoRawFd::into_raw_fd).collect();
@@ -446,8 +452,7 @@ impl Guest {
 
     /// Lets another run of the VMM have the machine, as another process would; which is the same machine from then on.
     pub fn hand_over(mut self) -> Self {
-        let (mut extended, socket) = self.extended_inventory();
-        let config = &mut extended.base;
+        let (mut config, socket) = self.inventory();
         let revision = config.predecessor.as_ref().unwrap().revision;
         for nic in config
             .nics
@@ -456,7 +461,7 @@ impl Guest {
         {
             nic.vhost_fds = nic.tap_fds.iter().filter_map(|_| tap::vhost()).collect();
         }
-        let thread = std::thread::spawn(move || vmm::run_extended(extended));
+        let thread = std::thread::spawn(move || vmm::run(config));
         let mut ready = [0; 1];
         (&socket).read_exact(&mut ready).unwrap();
         assert_eq!(ready, [vmm::save::succession::READY]);

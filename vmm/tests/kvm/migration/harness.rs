@@ -14,7 +14,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use vmm::config::ExtendedConfig;
+use vmm::config::VmmConfig;
 use vmm::control::{Answer, ExitReason, Operation};
 use vmm::migration::{IncomingConfig, MigrationState, SendConfig, Stats};
 
@@ -51,7 +51,7 @@ pub fn with_older_vmm<T>(is_older: bool, work: impl FnOnce() -> T) -> T {
 /// Called first by every test: becomes the VM process if the test was started as one.
 pub fn ready() -> bool {
     if let Ok(config) = std::env::var(CONFIG) {
-        vmm::run_extended(ExtendedConfig::from_json(config.as_bytes()).unwrap());
+        vmm::run(VmmConfig::from_json(config.as_bytes()).unwrap());
         std::process::exit(0);
     }
     kvm().is_some()
@@ -185,12 +185,10 @@ impl Process {
     fn start(spec: Spec, incoming: Option<IncomingConfig>) -> Self {
         // Another test's process must not inherit these descriptors.
         static SPAWNING: Mutex<()> = Mutex::new(());
-        let (mut child, options) = (None, spec.options.clone());
+        let mut child = None;
         let guest = Guest::start_with(kvm().unwrap(), spec, |mut config| {
             let _spawning = SPAWNING.lock().unwrap();
             config.incoming = incoming;
-            let mut config = ExtendedConfig::from(config);
-            config.options = options;
             let fds = config.fds_mut().into_iter();
             let fds: Vec<_> = fds
                 .map(|fd| vmm::fds::take("a part", *fd).unwrap())

@@ -3,8 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-use vmm::config::{DeviceOptions, MachineType, NicModel, Options};
-use vmm::control::DeviceKind;
+use vmm::config::{MachineType, NicModel};
 
 use super::harness::Killer;
 use super::*;
@@ -45,10 +44,11 @@ impl Port {
         })
     }
 
-    fn nic(&self, tap: i32) -> NicConfig {
+    fn nic(&self, tap: i32, disconnected: bool) -> NicConfig {
         let vhost = (self.model == NicModel::Virtio).then(tap::vhost).flatten();
         NicConfig {
             model: self.model,
+            disconnected,
             vhost_fds: vhost.into_iter().collect(),
             ..NicConfig::over(&self.id, vec![tap], self.mac)
         }
@@ -70,20 +70,6 @@ impl Port {
     }
 }
 
-fn device_options(disconnected: bool) -> DeviceOptions {
-    let mut options = DeviceOptions::default();
-    options.disconnected = disconnected;
-    options
-}
-
-fn all_options(ports: &[Port], disconnected: bool) -> Options {
-    let mut options = Options::default();
-    for port in ports {
-        options.set_device(DeviceKind::Nic, &port.id, device_options(disconnected));
-    }
-    options
-}
-
 struct Bench<'a> {
     shell: Shell,
     child: Killer,
@@ -95,7 +81,10 @@ struct Bench<'a> {
 impl Bench<'_> {
     fn set_links(&mut self, connected: bool) {
         for port in self.ports {
-            let request = Operation::set_link(port.id.clone(), connected);
+            let request = Operation::SetLink {
+                nic: port.id.clone(),
+                connected,
+            };
             self.shell.guest.ask(request).unwrap();
             let sent = port.take_sent();
             assert!(!connected || sent.contains(&RARP), "{:?}", port.model);
@@ -106,7 +95,7 @@ impl Bench<'_> {
     fn migrate(self, spec: Spec) -> Self {
         let (guest, child) = (self.shell.guest, self.child);
         let mut vm = Process { guest, child };
-        let is_cut = spec.options != Options::default();
+        let is_cut = spec.nics.iter().any(|nic| nic.disconnected);
         let mut destination = vm.send_to(spec, direct(), options());
         vm.await_transfer(&mut destination);
         for port in self.ports.iter().filter(|_| is_cut) {
@@ -141,8 +130,9 @@ impl Bench<'_> {
         let guest = &mut self.shell.guest;
         guest.ask_with(Operation::Inventory, &[to.as_fd()]).unwrap();
         drop(to);
-        let (config, _) = vmm::inventory::receive_extended(&from).unwrap();
-        assert_eq!(config.options, all_options(self.ports, disconnected));
+        let (config, _) = vmm::inventory::receive(&from).unwrap();
+        let states = Vec::from_iter(config.nics.iter().map(|nic| nic.disconnected));
+        assert_eq!(states, vec![disconnected; self.ports.len()]);
     }
 
     fn assert_disconnected(&mut self) {
@@ -193,18 +183,17 @@ fn linux_loses_its_carriers_and_all_frames_while_its_nics_are_disconnected() {
         return;
     };
     let spec = |ports: &[Port], disconnected| {
-        let nic = |port: &Port| port.nic(port.tap.try_clone().unwrap().into_raw_fd());
+        let nic = |port: &Port| port.nic(port.tap.try_clone().unwrap().into_raw_fd(), disconnected);
         Spec {
             machine: MachineType::Q35Lqx4,
             hotplug_ports: 1,
             nics: ports.iter().map(nic).collect(),
-            options: all_options(ports, disconnected),
             ..Spec::linux(&kernel, opened(&initrd))
         }
     };
     let Process { guest, child } = Process::boot(spec(&ports[..2], true));
     let mut shell = Shell::of(guest);
-    let add = Operation::AddNic(ports[2].nic(0)).with_options(device_options(true));
+    let add = Operation::AddNic(ports[2].nic(0, true));
     shell.guest.ask_with(add, &[ports[2].tap.as_fd()]).unwrap();
     shell.run("until [ -e /sys/class/net/eth2 ]; do sleep 0.1; done");
     shell.run(SEND);
@@ -215,7 +204,10 @@ fn linux_loses_its_carriers_and_all_frames_while_its_nics_are_disconnected() {
         delivered: 0,
     };
     bench.assert_disconnected();
-    let unknown = Operation::set_link("other".into(), false);
+    let unknown = Operation::SetLink {
+        nic: "other".into(),
+        connected: false,
+    };
     let refusal = bench.shell.guest.ask(unknown).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::NotFound);
 

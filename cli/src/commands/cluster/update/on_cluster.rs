@@ -14,13 +14,15 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::time::{Instant, sleep};
 
-use super::{BOOT_WITHIN, Update};
+use super::Update;
 use crate::commands::host::plan::Plan;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, joined, note, word};
 use crate::waiting::{bytes_bar, retry};
 
 const POLL: Duration = Duration::from_secs(1);
+/// Long enough for three boots of an unhealthy version and one of the previous version.
+const BOOT_WITHIN: Duration = Duration::from_secs(2700);
 
 pub(super) fn is_active(status: &ClusterUpdate) -> bool {
     matches!(status.phase, Phase::Running | Phase::Paused)
@@ -40,12 +42,8 @@ pub(super) async fn control(
         client.cluster_update_resume().await
     } else {
         client.cluster_update_discard().await
-    };
-    let status = if_supported(status)?;
-    let status = status.ok_or_else(|| Failure::unsupported("updates that the cluster runs"))?;
-    // Hosts on 0.4.0 have only the message.
-    let message = status.error.as_ref().map(|it| it.message.as_str());
-    let phase = match status.cancelled || message == Some("the task was cancelled") {
+    }?;
+    let phase = match status.cancelled {
         true => "cancelled".to_owned(),
         false => word(&status.phase),
     };
@@ -125,7 +123,7 @@ pub(super) async fn run(
     follow(client, retry(start).await?, output).await
 }
 
-pub(super) fn in_progress() -> Failure {
+fn in_progress() -> Failure {
     Failure::Ended("another update is in progress; see `lqx cluster update --status`".to_owned())
 }
 

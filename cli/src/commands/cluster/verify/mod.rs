@@ -1,6 +1,6 @@
 //! `lqx cluster verify`: an acceptance test for hosts, storage and networks.
 //!
-//! `hosted` follows a run on the hosts. For an older cluster, the same checks run here.
+//! `hosted` follows a run on the hosts. For a user who may not start one, the checks run here.
 
 mod hosted;
 
@@ -18,7 +18,7 @@ use hostd_verify::Event;
 use serde_json::json;
 
 use crate::args::seconds;
-use crate::failure::{Failure, if_supported};
+use crate::failure::Failure;
 use crate::output::{Output, escaped, note};
 use crate::size;
 
@@ -90,9 +90,7 @@ pub(super) async fn run(client: Client, options: &Verify, output: Output) -> Res
     let client = client.with_project(None);
     let request = options.request();
     let selection = hostd_verify::select(&client, &request).await?;
-    let status = if_supported(client.verification_get().await)?;
-    let status = status.filter(|it| it.available);
-    let last = status.as_ref().and_then(|it| it.last.as_ref());
+    let last = client.verification_get().await?.last;
     let running = last.filter(|it| it.ended_at.is_none());
     if let Some(running) = running.filter(|_| options.clean) {
         note("cancelling the running verification");
@@ -105,9 +103,7 @@ pub(super) async fn run(client: Client, options: &Verify, output: Output) -> Res
     let mut interrupted = async || {
         tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} }
     };
-    if !options.clean && status.is_none() {
-        note("some hosts run an older version, so lqx runs the checks; keep it running");
-    } else if !options.clean {
+    if !options.clean {
         match hosted::start(&client, &request, &mut interrupted).await {
             // A viewer can run the checks of the hosts, which only read.
             Err(Failure::Client(error)) if error.code() == Some(ErrorCode::Forbidden) => {

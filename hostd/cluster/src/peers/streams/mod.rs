@@ -5,7 +5,7 @@
 //!   fallback     process ── Unix socket ── `relay` thread of the daemon ── TCP ──► other host
 //! ```
 //! Neither uses the daemon's runtime. Two hosts exchange [`Offer`]s on their first tunnel and derive
-//! the same [`Terms`]. A 0.2.0 host makes no offer.
+//! the same [`Terms`].
 
 mod kernel_tls;
 mod relay;
@@ -29,9 +29,8 @@ use crate::ciphers::{self, Cipher};
 use crate::listener;
 
 const HEADER: HeaderName = HeaderName::from_static("lqx-streams");
-/// A VM process takes at most this many, and 0.2.0 expects exactly three.
+/// A VM process takes at most this many.
 const STREAMS_MAX: u8 = 9;
-const STREAMS_WITHOUT_OFFER: u8 = 3;
 /// What one core can be relied on to copy and encrypt, in Mbit/s.
 const STREAM_MBITS: u64 = 8000;
 /// Assumed for NICs that report no speed, such as virtual ones.
@@ -77,17 +76,21 @@ impl Offer {
         })
     }
 
-    /// The terms with a host that made the other offer, or none.
-    pub fn agree(self, other: Option<Self>) -> Terms {
+    /// The terms with a host that made the other offer.
+    ///
+    /// # Errors
+    /// The other host made no valid offer.
+    pub fn agree(self, other: Option<Self>) -> io::Result<Terms> {
+        let other = other.ok_or_else(|| io::Error::other("the other host offered no streams"))?;
         let terms = Terms {
-            streams: other.map_or(STREAMS_WITHOUT_OFFER, |it| it.streams.min(self.streams)),
-            kernel_tls: self.kernel_tls && other.is_some_and(|it| it.kernel_tls),
+            streams: other.streams.min(self.streams),
+            kernel_tls: self.kernel_tls && other.kernel_tls,
         };
         if self.kernel_tls && !terms.kernel_tls {
             warn!("the other host has no kernel TLS; the daemon encrypts the migration");
         }
         info!(terms.streams, terms.kernel_tls, "migration streams agreed");
-        terms
+        Ok(terms)
     }
 
     pub(super) fn write_to(self, headers: &mut HeaderMap) {
@@ -211,14 +214,14 @@ mod tests {
                 streams: 4,
                 kernel_tls: true,
             };
-            let terms = own.agree(Offer::read_from(&headers));
-            (terms.streams, terms.kernel_tls, terms.cipher_for(1 << 40))
+            let terms = own.agree(Offer::read_from(&headers)).ok()?;
+            Some((terms.streams, terms.kernel_tls, terms.cipher_for(1 << 40)))
         };
-        assert_eq!(terms(None), (3, false, Cipher::Fastest));
-        assert_eq!(terms(Some("0")), (1, false, Cipher::Fastest));
+        assert_eq!(terms(None), None);
+        assert_eq!(terms(Some("0")), Some((1, false, Cipher::Fastest)));
         assert_eq!(
             terms(Some("16 new kernel-tls")),
-            (4, true, Cipher::ChaCha20)
+            Some((4, true, Cipher::ChaCha20))
         );
     }
 }

@@ -66,8 +66,7 @@ pub(super) fn comes(number: u128, host: HostId) -> [Command; 2] {
         spec: VmCreate {
             host: Some(Ref::Id(host.0)),
             ..VmCreate::new(name, Mib(64), boot)
-        }
-        .into(),
+        },
         macs: vec![],
     };
     let start = Command::VmStart {

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use hostd_state::{State, snapshot};
+use hostd_state::State;
+use hostd_state::apply::snapshot;
 use serde_json::Value;
 
 use super::clients::{CLIENT, Model};

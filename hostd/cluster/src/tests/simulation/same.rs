@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use hostd_state::snapshot;
+use hostd_state::apply::snapshot;
 
 use super::host::Host;
 use super::past::{Past, short};

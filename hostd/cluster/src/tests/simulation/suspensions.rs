@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
 use hostd_state::{Command, Meta};
 use uuid::Uuid;
 

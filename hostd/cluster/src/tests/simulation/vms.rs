@@ -15,11 +15,11 @@ use api::pools::{PoolCreate, PoolKind, PoolPhase};
 use api::units::Mib;
 use api::vms::{BootSpec, DiskSpec, VmCreate, VmExit, VmPhase};
 use api::volumes::VolumeCreate;
-use hostd_state::images::ImageCopy;
+use hostd_state::records::images::ImageCopy;
 use hostd_state::{Command, Fault, Meta, Report, State, VmRecord};
 use hostd_vms::leases::extended;
 use hostd_vms::steps::{Step, is_incoming, plan, wanted};
-use hostd_vms::{HaveVm, Phase, Saving};
+use hostd_vms::{LocalVm, Phase, Saving};
 use uuid::Uuid;
 
 use super::past::{Past, short};
@@ -111,21 +111,12 @@ pub(super) fn commands(host: HostId, level: u32) -> Vec<Command> {
                 volume,
                 report: Report::Ready,
             });
-            spec.disks = vec![DiskSpec {
-                volume: Ref::Id(volume.0),
-                read_only: false,
-                limits: Default::default(),
-                bus: None,
-                scsi_address: None,
-                queues: None,
-                on_error: Default::default(),
-                physical_sector_size: None,
-            }];
+            spec.disks = vec![DiskSpec::new(Ref::Id(volume.0))];
         }
         commands.push(Command::VmCreate {
             vm: id,
             host,
-            spec: spec.into(),
+            spec,
             macs: vec![],
         });
         commands.push(Command::VmStart {
@@ -217,8 +208,8 @@ impl Processes {
         }
     }
 
-    fn have(&self) -> Vec<HaveVm> {
-        let have = |(vm, process): (&VmId, &Process)| HaveVm {
+    fn have(&self) -> Vec<LocalVm> {
+        let have = |(vm, process): (&VmId, &Process)| LocalVm {
             vm: *vm,
             generation: process.generation,
             phase: match process.saved {

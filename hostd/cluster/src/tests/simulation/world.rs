@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 
 use api::ErrorCode;
 use api::ids::HostId;
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hostd_state::encryption::alternate_id;
+use hostd_state::records::encryption::alternate_id;
 
 use super::*;
 

@@ -178,7 +178,7 @@ async fn a_plan_brings_the_inventory_and_reports_the_other_settings() -> Result<
     let settings =
         json!({"mappings": {"network": "lan"}, "anti_spoofing": false, "new_identity": true});
     let spec = from_value(Fixture::plan(settings))?;
-    let preview = it.api.import_plan_preview_with(&spec).await?;
+    let preview = it.api.import_plan_preview(&spec).await?;
     let (changed, all) = (&preview.vms[0].changed, format!("{preview:?}"));
     let unknown = "unknown settings, which are not imported: vendor.key";
     ensure!(changed.iter().any(|it| it == unknown), "{all}");
@@ -191,7 +191,7 @@ async fn a_plan_brings_the_inventory_and_reports_the_other_settings() -> Result<
         "{all}"
     );
 
-    it.api.import_plan_create_with(&spec).await?;
+    it.api.import_plan_create(&spec).await?;
     it.api
         .import_plan_start(spec.name.as_str(), &Default::default())
         .await?;

@@ -93,7 +93,7 @@ async fn our_own_server_completes_its_checksums() {
     ip("link set lo up");
     ip("addr add 10.77.0.1/24 dev lo");
     let (mac, name, reserved) = ([2; 6], "web".to_owned(), None);
-    let subnet = hostd_state::networks::Subnet::parse("10.77.0.0/24").unwrap();
+    let subnet = hostd_state::rules::networks::Subnet::parse("10.77.0.0/24").unwrap();
     let scope = Scope::new(
         subnet,
         &[crate::Guest {

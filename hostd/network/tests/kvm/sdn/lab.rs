@@ -7,7 +7,7 @@ use api::ids::{HostId, NetworkId, SecurityGroupId};
 use hostd_network::firewall::{Firewall, FirewallPlan};
 use hostd_network::ovn::{Chassis, Datapath, Ovn, Switch, Topology};
 use hostd_network::policy::{Port, Rule, mac_text};
-use hostd_state::networks::Subnet;
+use hostd_state::rules::networks::Subnet;
 use hostd_sys::engines::load_modules;
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;

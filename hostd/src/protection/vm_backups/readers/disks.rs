@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hostd_backup::CHUNK_BYTES;
-use hostd_state::backups::DAMAGED;
+use hostd_state::records::backups::DAMAGED;
 use hostd_sys::fault;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;

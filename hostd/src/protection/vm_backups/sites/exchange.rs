@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use api::ids::{SiteId, VmId};
 use api::sites::ReplicaRole;
 use bytes::Bytes;
-use hostd_state::Feature;
+use hostd_state::jobs::sites::SiteChange;
+use hostd_state::records::sites::{SiteAccess, SiteStatus};
 use hostd_state::records::{Problem, Reason};
-use hostd_state::sites::{SiteAccess, SiteChange, SiteStatus};
 use hostd_sys::{background, fault};
 use hyper::header::{ETAG, HeaderValue};
 use hyper::{Method, StatusCode};
@@ -121,10 +121,9 @@ impl Backups {
         &self,
         site: SiteId,
         asked_revision: u64,
-        mut status: SiteStatus,
+        status: SiteStatus,
         last: Option<Committed>,
     ) -> Option<Committed> {
-        (status.level).take_if(|_| !self.cluster.read(|state| state.has(Feature::NewerSettings)));
         let (replicas, is_awaited, stored_revision) = self.cluster.read(|state| {
             let own = state.replicas().filter(|it| it.site == site);
             let replicas: Vec<_> = own.map(|it| (it.vm, it.role)).collect();

@@ -1,6 +1,6 @@
 //! The link between paired sites, and the repositories in which they keep recovery points.
 //!
-//! Ordinary backup jobs move the data, and [`hostd_state::sites`] makes every decision. A site only
+//! Ordinary backup jobs move the data, and [`hostd_state::jobs::sites`] makes every decision. A site only
 //! reads the other's status and appends to its repository. Start reading at `exchange`.
 
 mod client;
@@ -18,7 +18,8 @@ use std::{fs, io};
 
 use api::ids::{SiteId, VmId};
 use api::units::Millis;
-use hostd_state::sites::{SiteChange, SiteStorage};
+use hostd_state::jobs::sites::SiteChange;
+use hostd_state::records::sites::SiteStorage;
 use hostd_state::{Command, Meta};
 use hostd_sys::{background, fault, lock as locked};
 use tracing::{info, warn};

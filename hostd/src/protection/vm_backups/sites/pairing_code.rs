@@ -8,7 +8,7 @@ use api::sites::SITE_ADDRESSES_MAX;
 use api::users::Secret;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hostd_state::sites::SiteAccess;
+use hostd_state::records::sites::SiteAccess;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 

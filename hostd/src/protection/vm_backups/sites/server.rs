@@ -12,9 +12,10 @@ use api::{ApiError, ErrorCode};
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use hostd_backup::{RepositoryServer, ServerLimits};
-use hostd_state::backups::Access;
-use hostd_state::sites::{SiteChange, SiteStorage};
-use hostd_state::{Fault, Feature};
+use hostd_state::Fault;
+use hostd_state::jobs::sites::SiteChange;
+use hostd_state::records::backups::Access;
+use hostd_state::records::sites::SiteStorage;
 use hostd_sys::fault;
 use http_body_util::BodyExt as _;
 use hyper::{Method, Response, StatusCode};
@@ -203,10 +204,10 @@ impl SiteServer {
             known.take_if(|it| it.0 != pruned_at);
             *known.get_or_insert((pruned_at, first))
         };
-        let may_request = self.backups.cluster.read(|state| {
-            state.has(Feature::FrequentPoints)
-                && state.site(site).is_some_and(|it| it.outgrown_at.is_none())
-        });
+        let may_request = self
+            .backups
+            .cluster
+            .read(|state| state.site(site).is_some_and(|it| it.outgrown_at.is_none()));
         if may_request && space.needs_prune(pruned_bytes) {
             let change = SiteChange::Outgrown { site };
             self.backups.change_site(change).await.map_err(refusal)?;

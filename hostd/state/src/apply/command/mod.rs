@@ -236,7 +236,7 @@ pub enum Command {
     /// Sets or removes the syslog server.
     SyslogSet {
         /// The new settings.
-        settings: Option<api::syslog::SyslogRequest>,
+        settings: Option<api::syslog::SyslogSettings>,
     },
     /// The leader has forwarded audit records to the syslog server.
     SyslogAuditSent {
@@ -570,7 +570,7 @@ pub enum Command {
         vm: VmId,
         /// The host that was asked: it has it if no other one is better.
         host: HostId,
-        spec: api::vms::VmDefinition,
+        spec: api::vms::VmCreate,
         /// A random unicast MAC address per NIC, in order; used where the NIC asks for none.
         macs: Vec<String>,
     },
@@ -581,7 +581,7 @@ pub enum Command {
         host: HostId,
         /// The OVA.
         image: ImageId,
-        spec: api::appliances::VmImportRequest,
+        spec: api::appliances::VmImport,
         /// A fresh volume and a fresh task for each of its disks, in order.
         volumes: Vec<(VolumeId, TaskId)>,
         /// A random unicast MAC address per NIC, in order.
@@ -602,7 +602,7 @@ pub enum Command {
         vm: VmId,
         /// The other one.
         of: VmId,
-        spec: api::vms::VmCloneRequest,
+        spec: api::vms::VmClone,
         /// A fresh volume and a fresh task for each of those disks, in order.
         volumes: Vec<(VolumeId, TaskId)>,
         /// A random unicast MAC address per NIC, in order.
@@ -634,7 +634,7 @@ pub enum Command {
     /// Changes a stopped VM.
     VmUpdate {
         vm: VmId,
-        update: api::vms::VmPatch,
+        update: api::vms::VmUpdate,
         /// A random unicast MAC address per NIC of the update, in order.
         macs: Vec<String>,
     },

@@ -7,7 +7,8 @@
 //! the types. So to let a command or a type in it grow: put what the test calls new into the last list, or into the next one if
 //! a release has that already ([`LEVEL`] grows with it). Nothing else is needed for it to be refused as long as there are older hosts.
 //!
-//! Older hosts also decide commands in the old way, so a changed decision needs a [`Feature`].
+//! A log holds requests, not their results, so a changed decision needs a [`Feature`]. Its gate
+//! stays for good: without it, an old log would replay to another state, and nothing would notice.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -17,18 +18,16 @@ use serde_json::Value;
 
 use crate::apply::Command;
 use crate::jobs::sites;
-use crate::records::{Fault, Feature, Gather, Meta, Order, Outcome, Refused, Report, State};
-use crate::rules::vms::maximums;
+use crate::records::{Feature, Gather, Meta, Order, Outcome, Refused, State};
 use crate::transitions::step::to_value;
 use crate::transitions::vms::apply::pending;
-use crate::transitions::vms::import;
 use crate::transitions::{Step, intents, joining, networks};
 
 /// What this version understands.
 pub const LEVEL: u32 = LISTS.len() as u32;
 
 /// What came with each level, a path in a line: `vm_create.spec.memory_mib`, and `vm_create.spec.cpu=host` for one of several words.
-const LISTS: [&str; 7] = [
+const LISTS: [&str; 8] = [
     include_str!("../levels/1.txt"),
     include_str!("../levels/2.txt"),
     include_str!("../levels/3.txt"),
@@ -36,6 +35,7 @@ const LISTS: [&str; 7] = [
     include_str!("../levels/5.txt"),
     include_str!("../levels/6.txt"),
     include_str!("../levels/7.txt"),
+    include_str!("../levels/8.txt"),
 ];
 
 /// Listed as a value of each field that holds a name. It stands for every name that is not
@@ -47,34 +47,6 @@ static LEVELS: LazyLock<BTreeMap<&str, u32>> = LazyLock::new(|| {
     let lines = lists.flat_map(|(level, list)| list.lines().map(move |path| (path, level)));
     lines.gather()
 });
-
-impl Command {
-    /// Removes from the description of an OVA what hosts of this cluster level do not know, or
-    /// fails the image if they would refuse its description.
-    #[must_use]
-    pub fn for_level(self, level: u32) -> Self {
-        match self {
-            Self::ImageExamined { image, appliance }
-                if maximums::has_too_many_disks(&appliance, level) =>
-            {
-                Self::ImageObserved {
-                    image,
-                    report: Report::Failed(Fault::new(
-                        "image_unusable",
-                        "some hosts do not support a VM with more than 16 disks",
-                        "update all hosts, and upload the image again",
-                    )),
-                    virtual_bytes: None,
-                }
-            }
-            Self::ImageExamined { image, appliance } => Self::ImageExamined {
-                image,
-                appliance: import::for_level(appliance, level),
-            },
-            other => other,
-        }
-    }
-}
 
 impl State {
     /// All hosts understand this command, with all that is in it.
@@ -91,10 +63,10 @@ impl State {
         versions.dedup();
         Err(Refused::not_ready(
             format!(
-                "the request uses a feature or a form of name that some hosts do not support yet (host versions: {})",
+                "the request uses a feature that some hosts do not support yet (host versions: {})",
                 versions.join(", ")
             ),
-            "update and reboot the older hosts; until then, names may be limited to a-z, 0-9, `-`, `_` and `.`",
+            "update the older hosts",
         ))
     }
 }

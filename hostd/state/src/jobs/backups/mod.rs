@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use api::backup_schedules::{BackupScheduleSpec, BackupScope};
 use api::backup_targets::{BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{
-    BackupDiskAttach, BackupDiskRestore, VmBackupCreate, VmBackupUpdate, VmRestoreRequest,
+    BackupDiskAttach, BackupDiskRestore, VmBackupCreate, VmBackupUpdate, VmRestore,
 };
 use api::configuration_backups::ConfigurationBackupSet;
 use api::ids::{BackupId, BackupScheduleId, BackupTargetId, HostId, TaskId};
@@ -101,7 +101,7 @@ pub enum BackupChange {
         backup: BackupId,
         ids: RestoreIds,
         host: HostId,
-        spec: Box<VmRestoreRequest>,
+        spec: Box<VmRestore>,
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         security_groups: BTreeMap<String, Ref>,
     },

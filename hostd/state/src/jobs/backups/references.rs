@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::ids::{ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
-use api::vms::{BootSpec, VmDefinition, VmPhase};
+use api::vms::{BootSpec, VmCreate, VmPhase};
 use uuid::Uuid;
 
 use crate::jobs::sites::newer_settings::known_level;
@@ -32,7 +32,7 @@ impl Reference {
 impl References {
     /// Records what `vm` refers to, and replaces the IDs in `config` by names, which another
     /// cluster can resolve too. `None` if one of the VM's volumes does not exist.
-    pub(super) fn capture(state: &State, vm: &VmRecord, config: &mut VmDefinition) -> Option<Self> {
+    pub(super) fn capture(state: &State, vm: &VmRecord, config: &mut VmCreate) -> Option<Self> {
         let mut objects = Vec::new();
         for (kind, used) in used_objects(config) {
             if let Ref::Id(id) = *used
@@ -120,7 +120,7 @@ pub(super) fn resolve(
     contents: &Contents,
     networks: &BTreeMap<String, Ref>,
     groups: &BTreeMap<String, Ref>,
-) -> Result<VmDefinition, Refused> {
+) -> Result<VmCreate, Refused> {
     let names = contents.security_groups();
     let is_used = |key: &String| key.parse().is_ok_and(|it: Name| names.contains(&it));
     if let Some(unused) = groups.keys().find(|key| !is_used(key)) {
@@ -152,11 +152,7 @@ pub(super) fn resolve(
 }
 
 /// Describes the CD-ROM images that `project` lacks.
-pub(crate) fn missing_discs(
-    state: &State,
-    project: ProjectId,
-    config: &VmDefinition,
-) -> Vec<String> {
+pub(crate) fn missing_discs(state: &State, project: ProjectId, config: &VmCreate) -> Vec<String> {
     let discs = config.cdroms.iter().filter_map(|it| it.image.as_ref());
     let missing = discs.filter(|image| find(state, ObjectKind::Image, project, image).is_none());
     let describe = |image| format!("image `{image}` does not exist; its drive is empty");
@@ -182,7 +178,7 @@ pub(crate) fn lookup<'a>(map: &'a BTreeMap<String, Ref>, source: &Name) -> Optio
     found.map(|(_, target)| target)
 }
 
-fn used_objects(config: &mut VmDefinition) -> Vec<(ObjectKind, &mut Ref)> {
+fn used_objects(config: &mut VmCreate) -> Vec<(ObjectKind, &mut Ref)> {
     let mut all = Vec::new();
     for nic in &mut config.nics {
         all.push((ObjectKind::Network, &mut nic.network));

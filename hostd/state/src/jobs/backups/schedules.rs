@@ -363,6 +363,7 @@ fn resolved(
     });
     Ok(BackupScheduleSpec {
         revision: None,
+        scope: None,
         target: Ref::Id(targets::ready(state, &spec.target)?.id.0),
         vms: vms
             .chain(deleted.into_iter().map(Ok))

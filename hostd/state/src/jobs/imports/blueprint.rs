@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use api::ErrorCode;
-use api::appliances::{Appliance, ApplianceDisk, ApplianceNic, VmImport, VmImportRequest};
+use api::appliances::{Appliance, ApplianceDisk, ApplianceNic, VmImport};
 use api::folders::VolumeKind;
 use api::ids::{HostId, ProjectId, TaskId, VmId, VolumeId};
 use api::import_plans::ImportMappings;
@@ -66,7 +66,7 @@ pub(crate) struct Blueprint {
     pub(crate) vm: VmRecord,
     pub(crate) volumes: Vec<VolumeRecord>,
     /// The import of an OVA that would give the same VM.
-    pub(super) import: (VmImportRequest, Appliance),
+    pub(super) import: (VmImport, Appliance),
 }
 
 impl Blueprint {
@@ -185,9 +185,9 @@ fn nics(order: &Order<'_>) -> Vec<ApplianceNic> {
 }
 
 /// The request with which an OVA of the VM would be imported.
-fn request(order: &Order<'_>, nics: &[ApplianceNic]) -> Result<VmImportRequest, Refused> {
+fn request(order: &Order<'_>, nics: &[ApplianceNic]) -> Result<VmImport, Refused> {
     let mappings = &order.spec.mappings;
-    let mut request = VmImportRequest::from(VmImport::new(order.name.clone()));
+    let mut request = VmImport::new(order.name.clone());
     request.anti_spoofing = order.spec.anti_spoofing;
     request.new_identity = order.spec.new_identity;
     request.no_vmware_tools = order.spec.no_vmware_tools;

@@ -2,7 +2,7 @@
 
 use api::ErrorCode;
 use api::import_plans::{
-    BANDWIDTH_MAX, CONCURRENCY_MAX, ImportMode, ImportPlanRequest, PLAN_BYTES_MAX, PLAN_VMS_MAX,
+    BANDWIDTH_MAX, CONCURRENCY_MAX, ImportMode, ImportPlanCreate, PLAN_BYTES_MAX, PLAN_VMS_MAX,
     SHUTDOWN_TIMEOUT_MAX, SYNC_INTERVAL_MAX,
 };
 use api::import_sources::{ImportSourceVm, SOURCE_TEXT_MAX, SOURCE_VM_BYTES_MAX};
@@ -107,7 +107,7 @@ pub(super) fn check_vms(vms: &[ImportSourceVm]) -> Result<(), Refused> {
     Err(too_large(what, PLAN_BYTES_MAX, hint))
 }
 
-pub(super) fn check_settings(spec: &ImportPlanRequest) -> Result<(), Refused> {
+pub(super) fn check_settings(spec: &ImportPlanCreate) -> Result<(), Refused> {
     let ranges = [
         ("concurrency", spec.concurrency, CONCURRENCY_MAX),
         (

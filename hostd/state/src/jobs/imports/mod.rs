@@ -38,7 +38,7 @@ mod views;
 
 use api::ids::{HostId, ImportPlanId, ImportSourceId, VolumeId};
 use api::import_plans::{
-    ImportPlanCutover, ImportPlanCutoverCancel, ImportPlanRequest, ImportPlanRetry,
+    ImportPlanCreate, ImportPlanCutover, ImportPlanCutoverCancel, ImportPlanRetry,
     ImportPlanRollback, ImportPlanStart, ImportPlanUpdate,
 };
 use api::import_sources::{ImportSourceCreate, ImportSourceUpdate, ImportSourceVm};
@@ -77,7 +77,7 @@ pub enum ImportChange {
     /// Creates a plan. `vms` is the result of [`crate::records::State::import_plan_vms`].
     PlanCreate {
         plan: ImportPlanId,
-        spec: Box<ImportPlanRequest>,
+        spec: Box<ImportPlanCreate>,
         vms: Vec<ImportSourceVm>,
     },
     /// Changes a plan's settings.

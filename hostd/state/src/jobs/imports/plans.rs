@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api::ids::ImportPlanId;
-use api::import_plans::{IMPORT_PLANS_MAX, ImportPlanRequest, ImportPlanUpdate};
+use api::import_plans::{IMPORT_PLANS_MAX, ImportPlanCreate, ImportPlanUpdate};
 use api::import_sources::ImportSourceVm;
 
 use super::{findings, limits, requests, selection, snapshots, sources};
@@ -35,7 +35,7 @@ pub(super) fn put_entries(step: &mut Step<'_>, plan: &PlanRecord, entries: Vec<(
 pub(super) fn create(
     step: &mut Step<'_>,
     id: ImportPlanId,
-    spec: &ImportPlanRequest,
+    spec: &ImportPlanCreate,
     vms: &[ImportSourceVm],
 ) -> Result<Outcome, Refused> {
     let plans = &step.state.imports.plans;

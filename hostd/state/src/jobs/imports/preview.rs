@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::ErrorCode;
 use api::ids::{HostId, ImportPlanId};
 use api::import_plans::{
-    ImportMappings, ImportPhase, ImportPlanPreview, ImportPlanRequest, ImportVmPreview,
+    ImportMappings, ImportPhase, ImportPlanCreate, ImportPlanPreview, ImportVmPreview,
 };
 use api::import_sources::ImportSourceVm;
 use api::units::Mib;
@@ -28,7 +28,7 @@ impl State {
     /// # Errors
     /// The settings or the selection are invalid.
     pub fn import_selection(
-        spec: &ImportPlanRequest,
+        spec: &ImportPlanCreate,
         listed: &[ImportSourceVm],
     ) -> Result<BTreeSet<String>, Refused> {
         limits::check_settings(spec)?;
@@ -45,7 +45,7 @@ impl State {
     pub fn import_preview(
         &self,
         near: HostId,
-        spec: &ImportPlanRequest,
+        spec: &ImportPlanCreate,
         listed: &[ImportSourceVm],
         inspections: &Inspections,
     ) -> Result<ImportPlanPreview, Refused> {
@@ -59,7 +59,7 @@ impl State {
     pub fn import_plan_vms(
         &self,
         near: HostId,
-        spec: &ImportPlanRequest,
+        spec: &ImportPlanCreate,
         listed: &[ImportSourceVm],
         inspections: &Inspections,
     ) -> Result<Vec<ImportSourceVm>, Refused> {
@@ -93,7 +93,7 @@ impl State {
 fn dry_run<'v>(
     state: &State,
     near: HostId,
-    spec: &ImportPlanRequest,
+    spec: &ImportPlanCreate,
     listed: &'v [ImportSourceVm],
     inspections: &Inspections,
 ) -> Result<(ImportPlanPreview, Vec<&'v ImportSourceVm>), Refused> {

@@ -172,11 +172,7 @@ impl State {
             source: plan.source,
             selection: spec.selection,
             mappings: spec.mappings,
-            // The Python client of 0.3.0 rejects a list with an unknown mode.
-            mode: match spec.mode {
-                ImportMode::Warm => ImportMode::Copy,
-                released => released,
-            },
+            mode: spec.mode,
             warm: spec.mode == ImportMode::Warm,
             shut_down_sources: spec.shut_down_sources,
             shutdown_timeout_seconds: plan.shutdown_timeout_seconds(),

@@ -4,37 +4,19 @@
 
 use std::collections::BTreeSet;
 
-use api::ids::{ScheduleId, TaskId, VmId};
+use api::ids::{ScheduleId, VmId};
 use api::names::Name;
 use api::schedules::ScheduleAction;
-use api::snapshots::SnapshotRequest;
 use api::units::Millis;
 
 use super::runs;
 use crate::records::backups::calendar;
-use crate::records::schedules::Lifetime;
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord};
 use crate::records::{Gather, Outcome, Refused, State, VmRecord};
+use crate::transitions::Step;
 use crate::transitions::vms::{life, snapshot_labels, snapshots};
-use crate::transitions::{Step, clock};
 
 const RETRY_SECONDS: u32 = 3600;
-
-fn lifetime(step: &Step<'_>, seconds: u32, schedule: Option<ScheduleId>) -> Lifetime {
-    let expiry = (seconds > 0).then(|| clock::deadline(step, u64::from(seconds) * 1000));
-    Lifetime { expiry, schedule }
-}
-
-pub(super) fn take(
-    step: &mut Step<'_>,
-    id: VmId,
-    task: TaskId,
-    request: &SnapshotRequest,
-    schedule: Option<ScheduleId>,
-) -> Result<Outcome, Refused> {
-    let lifetime = lifetime(step, request.expire_seconds, schedule);
-    snapshot_labels::take(step, id, task, &request.without_expiry(), lifetime)
-}
 
 pub(super) fn set(
     step: &mut Step<'_>,
@@ -51,7 +33,7 @@ fn put_lifetime(step: &mut Step<'_>, id: VmId, name: &Name, seconds: u32) -> Res
     let mut vm = life::get(step, id)?;
     let snapshot = vm.snapshots.taken.iter_mut().find(|it| it.name == *name);
     let snapshot = snapshot.ok_or_else(|| Refused::not_found("snapshot", name))?;
-    snapshot.lifetime = lifetime(step, seconds, None);
+    snapshot.lifetime = snapshot_labels::lifetime(step, seconds, None);
     step.put_vm(vm);
     Ok(())
 }

@@ -14,7 +14,7 @@ use api::ids::{ProjectId, ScheduleId, TaskId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::schedules::{SCHEDULED_SNAPSHOTS_MAX, ScheduleAction, ScheduleSpec};
-use api::snapshots::SnapshotRequest;
+use api::snapshots::SnapshotCreate;
 use api::units::Millis;
 use api::users::TokenKind;
 use api::vm_selection::VmSelection;
@@ -25,6 +25,7 @@ use crate::records::schedules::{ActionSchedule, Owner, Run};
 use crate::records::{Outcome, Refused, State};
 use crate::rules::access::{Resource, Rights};
 use crate::rules::schedules::required;
+use crate::transitions::vms::snapshot_labels;
 use crate::transitions::{Step, clock};
 
 const SCHEDULES_PER_OWNER_MAX: usize = 100;
@@ -61,7 +62,7 @@ pub enum ScheduleChange {
     Take {
         vm: VmId,
         task: TaskId,
-        spec: SnapshotRequest,
+        spec: SnapshotCreate,
     },
     /// Replaces a snapshot's lifetime. With 0 seconds, the snapshot is kept.
     Expire { vm: VmId, name: Name, seconds: u32 },
@@ -92,7 +93,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ScheduleChange) -> Result<Outc
         ScheduleChange::Due { id, date, zone } => runs::on_time(step, *id, *date, zone.as_ref())?,
         ScheduleChange::Advance => return runs::advance(step).map(|()| Outcome::default()),
         ScheduleChange::Take { vm, task, spec } => {
-            return expiry::take(step, *vm, *task, spec, None);
+            return snapshot_labels::take(step, *vm, *task, spec, None);
         }
         ScheduleChange::Expire { vm, name, seconds } => {
             return expiry::set(step, *vm, name, *seconds);

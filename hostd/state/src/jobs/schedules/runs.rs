@@ -6,7 +6,7 @@
 use api::ids::{ScheduleId, TaskId};
 use api::names::NAME_LEN_MAX;
 use api::schedules::{SCHEDULED_SNAPSHOTS_MAX, ScheduleAction};
-use api::snapshots::{SNAPSHOTS_MAX, SnapshotCreate, SnapshotRequest};
+use api::snapshots::{SNAPSHOTS_MAX, SnapshotCreate};
 use api::units::Millis;
 use api::vms::VmPhase;
 
@@ -19,7 +19,7 @@ use crate::records::{Refused, State, VmRecord};
 use crate::rules::conflicts::Operation;
 use crate::rules::placement;
 use crate::rules::schedules::missed;
-use crate::transitions::vms::life;
+use crate::transitions::vms::{life, snapshot_labels};
 use crate::transitions::{Step, clock, tasks};
 
 /// How late a power-off may be, and by how much the date and the steady time may then disagree.
@@ -254,15 +254,15 @@ fn act(
             }
             let stem = spec.name.as_str().chars().take(NAME_LEN_MAX - suffix.len());
             let name = (stem.collect::<String>() + &suffix).parse();
-            let mut request = SnapshotRequest::from(SnapshotCreate {
+            let request = SnapshotCreate {
                 name: name
                     .map_err(|it| Refused::invalid(format!("{it}"), "rename the schedule"))?,
                 memory: false,
                 quiesce: spec.quiesce,
                 description: String::new(),
-            });
-            request.expire_seconds = spec.expire_seconds;
-            expiry::take(step, vm.id, task, &request, Some(schedule.id))
+                expire_seconds: spec.expire_seconds,
+            };
+            snapshot_labels::take(step, vm.id, task, &request, Some(schedule.id))
         }
     }
     .map(drop)

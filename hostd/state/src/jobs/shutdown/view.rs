@@ -5,8 +5,9 @@ use api::shutdown::{ClusterShutdown, ShutdownHost, ShutdownPhase, ShutdownVm};
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::VmPhase;
 
-use crate::records::{HostRecord, State};
+use crate::records::{Feature, HostRecord, State};
 use crate::rules::vms::failover;
+use crate::transitions::tasks::kind_of;
 
 impl State {
     /// The shutdown in progress, or a preview of one.
@@ -52,7 +53,10 @@ pub(super) fn blockers(state: &State) -> Vec<String> {
         if task.phase != TaskPhase::Running || !host.is_none_or(is_reachable) {
             return None;
         }
-        let operation = operation(task.kind)?;
+        let operation = operation(match state.has(Feature::RecoveryRuns) {
+            true => kind_of(task),
+            false => task.kind,
+        })?;
         Some(match &task.subject {
             Some(subject) => format!("{operation} `{}`", subject.name),
             None => format!("{operation} {}", task.object),
@@ -78,6 +82,7 @@ fn operation(kind: TaskKind) -> Option<&'static str> {
         TaskKind::TemplateCreate => "creating template",
         TaskKind::BackupCreate => "creating backup",
         TaskKind::BackupRestore => "restoring VM",
+        TaskKind::RecoveryRun => "running recovery plan",
         TaskKind::BackupTargetPrune => "pruning backup target",
         TaskKind::PoolCreate => "creating pool",
         TaskKind::PoolDisksChange => "changing the disks of pool",

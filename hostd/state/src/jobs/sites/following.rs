@@ -4,7 +4,7 @@ use api::ids::{ImageId, ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::sites::ReplicaRole;
-use api::vms::{Boot, VmPatch};
+use api::vms::{Boot, VmUpdate};
 use uuid::Uuid;
 
 use super::mapping;
@@ -123,7 +123,7 @@ fn detach_from_project(step: &mut Step<'_>, id: VmId, to: ProjectId) -> Result<(
     for cdrom in &mut own.cdroms {
         (cdrom.image).take_if(|it| find(state, ObjectKind::Image, to, it).is_none());
     }
-    let mut update = VmPatch::default();
+    let mut update = VmUpdate::default();
     (update.nics, update.cdroms) = (Some(own.nics), Some(own.cdroms));
     update.start_after = Some(Vec::new());
     spec::update(step, id, &update, &[])?;

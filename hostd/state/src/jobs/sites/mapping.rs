@@ -11,7 +11,7 @@ use api::names::{Name, Ref};
 use api::networks::NetworkPhase;
 use api::pools::{Allocation, PoolPhase, Reach};
 use api::projects::ObjectKind;
-use api::vms::{Nic, NicDefinition, VmDefinition};
+use api::vms::{Nic, NicSpec, VmCreate};
 use ipnet::IpNet;
 use uuid::Uuid;
 
@@ -131,7 +131,7 @@ pub(super) fn config(
     plan: &PlanRecord,
     replica: &ReplicaRecord,
     point: BackupId,
-) -> Result<VmDefinition, Refused> {
+) -> Result<VmCreate, Refused> {
     let point = &catalog::readable(state, point)?.1.contents;
     let (mut config, kept) = (point.config.clone(), Kept::of(state, replica.vm, point));
     let addresses = AddressMap::parse(&plan.spec.addresses)?;
@@ -197,7 +197,7 @@ pub(super) fn assignments(
     state: &State,
     plan: &PlanRecord,
     point: &Contents,
-    config: &VmDefinition,
+    config: &VmCreate,
 ) -> Result<Assignments, Refused> {
     let (map, mut all) = (
         AddressMap::parse(&plan.spec.addresses)?,
@@ -217,7 +217,7 @@ pub(super) fn policies(
     state: &State,
     vm: &VmRecord,
     point: &Contents,
-    config: &mut VmDefinition,
+    config: &mut VmCreate,
 ) -> Vec<String> {
     // These were chosen for the other site's hosts, and could keep the VM from starting here.
     (config.affinity.zone, config.affinity.strict) = (vm.affinity.zone.clone(), vm.affinity.strict);
@@ -251,7 +251,7 @@ pub(super) fn test_config(
     replica: &ReplicaRecord,
     point: BackupId,
     temporary: NetworkId,
-) -> Result<VmDefinition, Refused> {
+) -> Result<VmCreate, Refused> {
     let mut config = catalog::readable(state, point)?.1.contents.config.clone();
     let project = project(state, replica);
     for nic in &mut config.nics {
@@ -282,7 +282,7 @@ pub(super) fn check_isolated(state: &State, network: &NetworkRecord) -> Result<(
     ))
 }
 
-fn local_nic<'a>(vm: Option<&'a VmRecord>, nic: &NicDefinition) -> Option<(usize, &'a Nic)> {
+fn local_nic<'a>(vm: Option<&'a VmRecord>, nic: &NicSpec) -> Option<(usize, &'a Nic)> {
     let mac = nic.mac.as_deref()?;
     let mut nics = vm?.nics.iter().enumerate();
     nics.find(|(_, it)| it.mac.eq_ignore_ascii_case(mac))
@@ -292,7 +292,7 @@ fn planned_network<'a>(
     state: &'a State,
     map: &BTreeMap<String, Ref>,
     project: ProjectId,
-    nic: &NicDefinition,
+    nic: &NicSpec,
 ) -> Result<Option<&'a NetworkRecord>, Refused> {
     let Ref::Name(source) = &nic.network else {
         return Ok(None);
@@ -325,7 +325,7 @@ fn unmapped(state: &State, plan: &PlanRecord, network: &Ref) -> Refused {
 fn resolve_groups(
     state: &State,
     replica: &ReplicaRecord,
-    nic: &mut NicDefinition,
+    nic: &mut NicSpec,
 ) -> Result<(), Refused> {
     for group in nic.security.iter_mut().flat_map(|it| &mut it.groups) {
         let Some(id) = named(state, ObjectKind::SecurityGroup, replica, group) else {

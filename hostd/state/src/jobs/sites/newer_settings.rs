@@ -5,7 +5,7 @@
 
 use api::ids::VmId;
 use api::sites::ReplicaRole;
-use api::vms::VmDefinition;
+use api::vms::VmCreate;
 
 use crate::jobs::backups::contents::settings;
 use crate::jobs::backups::restore::standby::counterparts;
@@ -54,7 +54,7 @@ pub(super) fn outdated(state: &State, replica: &ReplicaRecord, point: &Contents)
 /// Gives `config`, the settings of `point` for `vm` at its home site, what the other site could not
 /// store. A value that a user has changed there stays. A recovery site keeps nothing, because the
 /// VM has since run without those values at home.
-pub(crate) fn keep_own(state: &State, vm: &VmRecord, point: &Contents, config: &mut VmDefinition) {
+pub(crate) fn keep_own(state: &State, vm: &VmRecord, point: &Contents, config: &mut VmCreate) {
     let replica = state.replica(vm.id);
     let is_former_owner = replica.is_some_and(|it| it.is_home() && !it.receiving.is_placeholder);
     if !state.has(Feature::NewerSettings) || !is_former_owner {

@@ -9,7 +9,7 @@ use api::ids::{BackupId, HostId, PoolId, SiteId, TaskId, VmId, VolumeId};
 use api::projects::ProjectUsage;
 use api::sites::ReplicaRole;
 use api::units::{Mib, Millis};
-use api::vms::{VmDefinition, VmMove, VmPhase};
+use api::vms::{VmCreate, VmMove, VmPhase};
 use api::volumes::VolumePhase;
 
 use super::substitutions::{self, Kept};
@@ -104,7 +104,7 @@ pub(crate) fn activate(
     plan: &PlanRecord,
     vm: VmId,
     point: BackupId,
-    config: &VmDefinition,
+    config: &VmCreate,
 ) -> Result<(), Refused> {
     let replica = get(step.state, vm)?;
     let found = (replica.receiving.points.iter()).find(|it| it.backup == point);
@@ -129,7 +129,7 @@ pub(super) fn adopt(
     plan: &PlanRecord,
     id: VmId,
     point: BackupId,
-    config: &VmDefinition,
+    config: &VmCreate,
     prepare_disks: &dyn Fn(&mut Step<'_>, &VmRecord) -> Result<(), Refused>,
 ) -> Result<(), Refused> {
     let contents = catalog::readable(step.state, point)?.1.contents.clone();
@@ -198,7 +198,7 @@ pub(crate) fn restore_copy(
     step: &mut Step<'_>,
     vm: VmId,
     point: BackupId,
-    config: &VmDefinition,
+    config: &VmCreate,
     host: Option<HostId>,
 ) -> Result<RestoreIds, Refused> {
     let state = &*step.state;

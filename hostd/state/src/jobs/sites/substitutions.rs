@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use api::ids::{VmId, VolumeId};
 use api::names::Ref;
 use api::projects::ObjectKind;
-use api::vms::VmDefinition;
+use api::vms::VmCreate;
 use serde_json::json;
 
 use super::change_replica;
@@ -85,7 +85,7 @@ impl<'a> Kept<'a> {
     }
 
     /// Leaves the discs that the other site lacks in their drives.
-    pub(crate) fn keep_discs(self, own: Option<&VmRecord>, config: &mut VmDefinition) {
+    pub(crate) fn keep_discs(self, own: Option<&VmRecord>, config: &mut VmCreate) {
         let drives = own.filter(|_| self != Self::All).into_iter();
         let drives = drives.flat_map(|vm| &vm.cdroms).zip(&mut config.cdroms);
         for (drive, (own, new)) in drives.enumerate() {

@@ -8,7 +8,7 @@ use api::ids::{ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 use api::units::Millis;
-use api::vms::VmDefinition;
+use api::vms::VmCreate;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -33,7 +33,7 @@ pub struct Contents {
     pub quiesced: bool,
     /// The settings without [`Seeds`](crate::jobs::backups::Seeds). Networks, security groups and
     /// images are given by name.
-    pub config: VmDefinition,
+    pub config: VmCreate,
     /// The volume of each disk in `config`.
     pub disks: Vec<VmBackupDisk>,
     /// The cloud-init instance ID, without which the guest would run its first boot again.

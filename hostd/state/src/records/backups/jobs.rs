@@ -6,7 +6,7 @@ use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId, VolumeId};
 use api::tasks::TaskKind;
 use api::units::Millis;
 use api::users::Secret;
-use api::vms::{DiskBus, VmDefinition};
+use api::vms::{DiskBus, VmCreate};
 use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -170,7 +170,7 @@ pub struct Restore {
     pub(crate) is_standby: bool,
     pub(crate) is_new: bool,
     /// The validated settings. References are IDs.
-    pub(crate) config: VmDefinition,
+    pub(crate) config: VmCreate,
     pub(crate) instance_id: Option<String>,
     #[serde(default, skip_serializing_if = "NicNames::is_empty")]
     pub(crate) nic_names: NicNames,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use api::condition::Condition;
 use api::ids::{ImportPlanId, ImportSourceId, VmId, VolumeId};
 use api::import_plans::{
-    CONCURRENCY_DEFAULT, ImportMethod, ImportMode, ImportPhase, ImportPlanRequest, ImportProgress,
+    CONCURRENCY_DEFAULT, ImportMethod, ImportMode, ImportPhase, ImportPlanCreate, ImportProgress,
     SHUTDOWN_TIMEOUT_DEFAULT, SYNC_INTERVAL_DEFAULT,
 };
 use api::import_sources::{ImportSourceBacking, ImportSourcePower, ImportSourceVm};
@@ -36,7 +36,7 @@ pub struct PlanRecord {
     /// Its source.
     pub source: ImportSourceId,
     /// Its name and settings.
-    pub spec: ImportPlanRequest,
+    pub spec: ImportPlanCreate,
     /// Its VMs. The list never changes, so an index identifies an entry.
     pub entries: Vec<Entry>,
     /// When it was created.
@@ -398,7 +398,7 @@ pub(crate) struct Tables {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Order<'a> {
     pub(crate) plan: (ImportPlanId, ImportSourceId),
-    pub(crate) spec: &'a ImportPlanRequest,
+    pub(crate) spec: &'a ImportPlanCreate,
     pub(crate) source: &'a ImportSourceVm,
     pub(crate) name: &'a Name,
 }

@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::status::{PointRequest, PointStatus, ReplicaStatus, SiteAccess, SiteStatus};
+use crate::records::Fault;
 use crate::records::backups::Reference;
+use crate::records::feature::FLOOR;
 use crate::records::table::Record;
 use crate::records::{State, Table};
 
@@ -421,6 +423,20 @@ impl State {
     pub fn site_of_target(&self, target: BackupTargetId) -> Option<&SiteRecord> {
         self.sites()
             .find(|it| it.inbound == target || it.outbound == target)
+    }
+
+    /// Fails if the target is at a site that is too old to receive this version's points. Its status
+    /// and its points are still accepted, so that no VM runs at both sites.
+    pub fn check_site_version(&self, target: BackupTargetId) -> Result<(), Fault> {
+        let mut sites = self.sites().filter(|it| it.outbound == target);
+        match sites.find(|it| it.peer_level.is_some_and(|level| level < FLOOR)) {
+            Some(site) => Err(Fault::new(
+                "not_ready",
+                format!("site `{}` runs a version before 0.6.0", site.name),
+                "update all hosts of that site",
+            )),
+            None => Ok(()),
+        }
     }
 
     /// The replication record of a local VM.

@@ -11,8 +11,8 @@ use api::pci::PciAddress;
 use api::security_groups::NicSecuritySpec;
 use api::units::Mib;
 use api::vms::{
-    Boot, CdromSpec, DiskBusSet, DiskDefinition, Nic, NicChange, NicDefinition, NicModelSet,
-    VmNextStart, VmPatch,
+    Boot, CdromSpec, DiskBusSet, DiskSpec, Nic, NicModelSet, NicSpec, NicUpdate, VmNextStart,
+    VmUpdate,
 };
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -26,11 +26,11 @@ use crate::records::{Gather, VmRecord};
 #[serde(rename_all = "snake_case")]
 pub enum VmChange {
     /// One disk more.
-    AddDisk(DiskDefinition),
+    AddDisk(DiskSpec),
     /// One NIC more.
     AddNic {
         /// What was asked.
-        spec: NicDefinition,
+        spec: NicSpec,
         /// A random unicast MAC address, used where it asks for none.
         mac: String,
     },
@@ -76,7 +76,7 @@ pub enum VmChange {
         /// The NIC's MAC address.
         mac: String,
         /// The new values.
-        to: NicChange,
+        to: NicUpdate,
     },
     /// Connects a NIC to another network.
     MoveNic {
@@ -116,7 +116,7 @@ pub struct Plug {
     pub how: PlugHow,
     /// The settings that a NIC gets back if its host cannot change them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub undo: Option<Box<NicChange>>,
+    pub undo: Option<Box<NicUpdate>>,
 }
 
 /// A device of the record, or something else of which it has more or less.
@@ -198,7 +198,7 @@ impl Job {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LiveChanges {
     pub(crate) hot_plugs: Vec<HotPlug>,
-    pub(crate) settings: VmPatch,
+    pub(crate) settings: VmUpdate,
     /// By drive.
     pub(crate) media: Vec<(u8, CdromSpec)>,
     /// By MAC address.
@@ -254,7 +254,7 @@ impl Layout {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Target {
     /// Has `disks` and `nics` only if they change.
-    pub(crate) update: VmPatch,
+    pub(crate) update: VmUpdate,
     pub(crate) seed: Seed,
     /// The volumes to delete once they are detached.
     pub(crate) deleted: Vec<VolumeId>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::ids::{ImageId, VolumeId};
 use api::names::Ref;
-use api::vms::{DiskBusSet, NicModelSet, VmPatch};
+use api::vms::{DiskBusSet, NicModelSet, VmUpdate};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ impl std::fmt::Debug for PendingValue {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
     /// Refers to objects by ID.
-    pub(crate) settings: VmPatch,
+    pub(crate) settings: VmUpdate,
     pub(crate) disks: BTreeMap<VolumeId, DiskBusSet>,
     /// By MAC address.
     pub(crate) nics: BTreeMap<String, NicModelSet>,
@@ -94,7 +94,7 @@ impl VmRecord {
 }
 
 /// The settings that an update sets or resets. A value takes precedence over a reset.
-pub(crate) fn fields(update: &VmPatch) -> Fields {
+pub(crate) fn fields(update: &VmUpdate) -> Fields {
     let parsed = serde_json::to_vec(update).and_then(|text| serde_json::from_slice(&text));
     let mut fields: Fields = parsed.expect("an update is a JSON object");
     fields.retain(|name, value| !value.is_null() && name != "revision");
@@ -107,7 +107,7 @@ pub(crate) fn fields(update: &VmPatch) -> Fields {
 }
 
 /// The inverse of [`fields`]. Goes through text, so that only one deserializer is compiled.
-pub(crate) fn update_of(mut fields: Fields) -> serde_json::Result<VmPatch> {
+pub(crate) fn update_of(mut fields: Fields) -> serde_json::Result<VmUpdate> {
     let cleared = fields.extract_if(.., |_, value| value.is_null());
     let cleared: Value = cleared.map(|(name, _)| name).collect();
     fields.insert("clear".to_owned(), cleared);

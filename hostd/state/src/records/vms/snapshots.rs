@@ -188,7 +188,7 @@ impl SnapshotRecord {
 /// A VM's settings at the time of a snapshot, without secrets. References are IDs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Settings {
-    pub(crate) config: api::vms::VmDefinition,
+    pub(crate) config: api::vms::VmCreate,
     pub(crate) instance_id: Option<String>,
     #[serde(default, skip_serializing_if = "NicNames::is_empty")]
     pub(crate) nic_names: NicNames,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::events::Event;
 use api::events::Noun;
 use api::ids::{ProjectId, TaskId};
 use api::names::{Name, Ref};
@@ -10,7 +11,6 @@ use api::volumes::VolumePhase;
 use uuid::Uuid;
 
 use crate::records::access::ObjectId;
-use crate::records::state::Change;
 use crate::records::table::Owned;
 use crate::records::{Gather, Refused, State, VmRecord, usage};
 
@@ -114,7 +114,7 @@ impl State {
 }
 
 /// Adds the project to each change, so that event streams can be filtered after a deletion.
-pub(crate) fn label_changes(state: &mut State, changes: &mut [Change]) {
+pub(crate) fn label_changes(state: &mut State, changes: &mut [Event]) {
     let kinds = ObjectKind::ALL.iter();
     let removed = kinds.flat_map(|kind| state.owned_mut(*kind).take_removed());
     let removed: BTreeMap<Uuid, ProjectId> = removed.gather();

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use api::ErrorCode;
 use api::access::Action;
+use api::events::Event;
 use api::events::Noun;
 use api::ids::VmId;
 use api::networks::NetworkKind;
@@ -14,7 +15,6 @@ use api::vms::{Nic, Setting, VM_SETTINGS, is_default};
 use ipnet::IpNet;
 
 use crate::records::access::Restrictions;
-use crate::records::state::Change;
 use crate::records::{Refused, State, VmRecord};
 use crate::rules::networks::{self, Subnet, check_address_unused};
 
@@ -26,7 +26,7 @@ impl Restrictions {
         &self,
         before: &State,
         after: &State,
-        changes: &[Change],
+        changes: &[Event],
     ) -> Result<(), Refused> {
         let changed = changes.iter().filter(|change| change.noun == Noun::Vm);
         let mut vms = changed.filter_map(|change| after.vm(VmId(change.id)));

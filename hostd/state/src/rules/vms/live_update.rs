@@ -1,6 +1,6 @@
 //! Decides which updates a VM accepts while it runs, is suspended or is busy.
 
-use api::vms::{Setting, SettingChange, VM_SETTINGS, VmPatch, VmPhase, VmSetting};
+use api::vms::{Setting, SettingChange, VM_SETTINGS, VmPhase, VmSetting, VmUpdate};
 
 use super::{hardware, spec};
 use crate::records::vms::pending::fields;
@@ -9,7 +9,7 @@ use crate::rules::conflicts::Operation;
 use crate::rules::{folders, legacy, resource_pools};
 
 /// The part of an update to apply, or the reason why the VM must be stopped first.
-pub(crate) fn admit(state: &State, vm: &VmRecord, update: &VmPatch) -> Result<VmPatch, Refused> {
+pub(crate) fn admit(state: &State, vm: &VmRecord, update: &VmUpdate) -> Result<VmUpdate, Refused> {
     let Err(refused) = state.permits(Operation::Update, vm) else {
         return Ok(update.clone());
     };
@@ -56,7 +56,7 @@ fn changes_at_any_time(name: &str) -> bool {
 }
 
 /// Removes the hardware settings that the VM already has. One that cannot be resolved stays.
-fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmPatch) {
+fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmUpdate) {
     api::vm_table!(drop_unchanged(update, vm));
     macro_rules! plain {
         ($($field:ident),+) => { $(update.$field.take_if(|new| *new == vm.$field);)+ };

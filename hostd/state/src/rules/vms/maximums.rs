@@ -1,6 +1,5 @@
 //! The size of the largest VM, which depends on the cluster level.
 
-use api::appliances::Appliance;
 use api::ids::HostId;
 use api::units::Mib;
 use api::vms::{DISKS_MAX, MEMORY_MAX, VCPUS_MAX};
@@ -38,15 +37,6 @@ impl State {
             disks: DISKS_MAX,
         }
     }
-}
-
-/// Whether an OVA has a VM with more disks than older hosts of this level accept.
-pub(crate) fn has_too_many_disks(appliance: &Appliance, level: u32) -> bool {
-    let is_too_large = |vm: &Appliance| {
-        let counts = vm.configurations.iter().map(|it| it.disks.len());
-        counts.fold(vm.disks.len(), usize::max) > EARLIER.disks
-    };
-    level < Feature::LargeVms.level() && appliance.vms().any(is_too_large)
 }
 
 /// Refuses a host whose CPU cannot address a VM of more than 1 TiB, hot-add limit included.

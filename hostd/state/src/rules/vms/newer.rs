@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use api::vms::{DISK_SETTINGS, NIC_SETTINGS, Setting, Transfer, VM_SETTINGS, VmDefinition};
+use api::vms::{DISK_SETTINGS, NIC_SETTINGS, Setting, Transfer, VM_SETTINGS, VmCreate};
 use serde_json::Value;
 
 use crate::records::backups::Contents;
-use crate::records::{Feature, Gather, json};
+use crate::records::feature::FLOOR;
+use crate::records::{Gather, json};
 
 /// Bounds the work for an untrusted backup. A VM has at most 76 devices.
 const VALUES_MAX: usize = 512;
@@ -29,7 +30,7 @@ pub(crate) struct Newer {
 }
 
 /// The values in `config` that a cluster at `level` cannot store.
-pub(crate) fn than(config: &VmDefinition, level: u32) -> Vec<Newer> {
+pub(crate) fn than(config: &VmCreate, level: u32) -> Vec<Newer> {
     let reduced = config.clone().for_level(level);
     if reduced == *config {
         return Vec::new();
@@ -66,7 +67,7 @@ impl Newer {
     }
 
     /// Puts the value into `config`, if that has the substitute.
-    pub(crate) fn restore_if_substituted(self, config: &mut VmDefinition) {
+    pub(crate) fn restore_if_substituted(self, config: &mut VmCreate) {
         let pointer = pointer(self.device, self.setting);
         if *json(config).pointer(&pointer).unwrap_or(&Value::Null) == self.substitute {
             set(config, &pointer, self.value);
@@ -85,12 +86,11 @@ impl fmt::Display for Newer {
 }
 
 impl Contents {
-    /// Removes the values for which release 0.5.0 would reject the whole backup, and returns them
-    /// by their JSON pointers.
+    /// Removes the values for which the previous release would reject the whole backup, and returns
+    /// them by their JSON pointers.
     pub fn take_newer(&mut self) -> BTreeMap<String, Value> {
-        let level = Feature::NewerSettings.level() - 1;
-        let taken = than(&self.config, level).into_iter();
-        self.config = self.config.clone().for_level(level);
+        let taken = than(&self.config, FLOOR).into_iter();
+        self.config = self.config.clone().for_level(FLOOR);
         taken
             .map(|it| (pointer(it.device, it.setting), it.value))
             .gather()
@@ -113,7 +113,7 @@ fn pointer(device: Option<Device>, setting: &Setting) -> String {
 }
 
 /// Changes nothing if this version does not know the setting or the value.
-fn set(config: &mut VmDefinition, pointer: &str, value: Value) {
+fn set(config: &mut VmCreate, pointer: &str, value: Value) {
     let (mut whole, (parent, name)) = (json(config), pointer.rsplit_once('/').unwrap_or_default());
     if let Some(Value::Object(fields)) = whole.pointer_mut(parent) {
         fields.insert(name.to_owned(), value);

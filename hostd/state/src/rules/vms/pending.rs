@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use api::ids::VolumeId;
-use api::vms::{DiskBusSet, DiskDefinition, NicDefinition, NicModelSet};
+use api::vms::{DiskBusSet, DiskSpec, NicModelSet, NicSpec};
 use serde_json::{Map, Value};
 
 use crate::records::vms::pending::{Fields, PendingValue, fields};
@@ -148,15 +148,11 @@ pub(crate) fn present(vm: &VmRecord, path: &[String]) -> Value {
     match path {
         [kind, id] if kind == "disk" => {
             let disk = vm.disks.iter().find(|it| it.volume.to_string() == *id);
-            disk.map_or(Value::Null, |it| {
-                json(&DiskDefinition::from(it))["bus"].take()
-            })
+            disk.map_or(Value::Null, |it| json(&DiskSpec::from(it))["bus"].take())
         }
         [kind, mac] if kind == "nic" => {
             let nic = vm.nics.iter().find(|it| it.mac == *mac);
-            nic.map_or(Value::Null, |it| {
-                json(&NicDefinition::from(it))["model"].take()
-            })
+            nic.map_or(Value::Null, |it| json(&NicSpec::from(it))["model"].take())
         }
         [name, keys @ ..] => {
             let whole = Devices::of(vm).identify(name, setting(vm, name));

@@ -3,8 +3,7 @@
 use api::ids::{ImageId, VolumeId};
 use api::units::Bytes;
 use api::vms::{
-    DISK_SETTINGS, DiskDefinition, NIC_SETTINGS, NicDefinition, Setting, VM_SETTINGS,
-    VmPendingChange,
+    DISK_SETTINGS, DiskSpec, NIC_SETTINGS, NicSpec, Setting, VM_SETTINGS, VmPendingChange,
 };
 use serde_json::Value;
 
@@ -114,14 +113,10 @@ impl State {
         let id = value.path.get(1)?;
         if let Some(disk) = vm.disks.iter().find(|it| it.volume.to_string() == *id) {
             let name = format!("Disk {}", self.named(id));
-            return Some((name, DISK_SETTINGS, json(&DiskDefinition::from(disk))));
+            return Some((name, DISK_SETTINGS, json(&DiskSpec::from(disk))));
         }
         let nic = vm.nics.iter().find(|it| it.mac == *id)?;
-        Some((
-            format!("NIC {id}"),
-            NIC_SETTINGS,
-            json(&NicDefinition::from(nic)),
-        ))
+        Some((format!("NIC {id}"), NIC_SETTINGS, json(&NicSpec::from(nic))))
     }
 
     /// A value in words. `other` is the value that it is compared with.

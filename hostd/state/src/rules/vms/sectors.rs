@@ -5,7 +5,7 @@
 //! what the guest has seen: it keeps showing the size of its storage, up to 4096 bytes.
 
 use api::ids::{VmId, VolumeId};
-use api::vms::{Disk, DiskDefinition};
+use api::vms::{Disk, DiskSpec};
 
 use crate::records::{Feature, Refused, State};
 
@@ -18,7 +18,7 @@ pub(super) fn resolve(
     state: &State,
     vm: VmId,
     volume: VolumeId,
-    spec: &DiskDefinition,
+    spec: &DiskSpec,
 ) -> Result<Option<u16>, Refused> {
     let mut disks = state.vm(vm).into_iter().flat_map(|vm| &vm.disks);
     let unrequested = match disks.find(|disk| disk.volume == volume) {
@@ -37,7 +37,7 @@ pub(crate) fn imported(state: &State, from_vmware: bool) -> Option<u16> {
 }
 
 /// Gives restored disks exactly the sizes in their backup, which may have none.
-pub(crate) fn restored(disks: &mut [Disk], backup: &[DiskDefinition]) {
+pub(crate) fn restored(disks: &mut [Disk], backup: &[DiskSpec]) {
     for (disk, spec) in disks.iter_mut().zip(backup) {
         disk.physical_sector_size = spec.physical_sector_size;
     }

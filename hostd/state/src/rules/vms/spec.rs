@@ -14,8 +14,8 @@ use api::units::Mib;
 use api::users::Secret;
 use api::vms::{
     Boot, BootSpec, CDROMS_MAX, CMDLINE_LEN_MAX, Cdrom, CdromSpec, CpuModel, DEVICES_MAX, Disk,
-    DiskBus, DiskDefinition, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX, Nic, NicDefinition, NicModel,
-    Os, QUEUES_MAX,
+    DiskBus, DiskSpec, MEMORY_MAX, MEMORY_MIN, NUMA_NODES_MAX, Nic, NicModel, NicSpec, Os,
+    QUEUES_MAX,
 };
 use api::volumes::VolumePhase;
 
@@ -272,7 +272,7 @@ pub(crate) fn disks(
     host: HostId,
     vm: VmId,
     os: Os,
-    specs: &[DiskDefinition],
+    specs: &[DiskSpec],
 ) -> Result<Vec<Disk>, Refused> {
     check_count("disks", specs.len(), state.maximums().disks)?;
     let mut seen = BTreeSet::new();
@@ -352,11 +352,7 @@ pub(crate) fn disks(
 }
 
 /// Completes an update's disks, so that a request never resets a setting that it does not know.
-pub(crate) fn disks_of(
-    state: &State,
-    vm: &VmRecord,
-    new: &[DiskDefinition],
-) -> Vec<DiskDefinition> {
+pub(crate) fn disks_of(state: &State, vm: &VmRecord, new: &[DiskSpec]) -> Vec<DiskSpec> {
     let mut all = new.to_vec();
     for disk in &mut all {
         let id = state.volume_ref(&disk.volume).map(|it| it.id);
@@ -367,7 +363,7 @@ pub(crate) fn disks_of(
 }
 
 /// The same for its NICs. A NIC without a MAC address is a new one.
-pub(crate) fn nics_of(vm: &VmRecord, new: &[NicDefinition]) -> Vec<NicDefinition> {
+pub(crate) fn nics_of(vm: &VmRecord, new: &[NicSpec]) -> Vec<NicSpec> {
     let mut all = new.to_vec();
     for nic in &mut all {
         let mac = nic.mac.as_deref().unwrap_or_default();
@@ -407,7 +403,7 @@ pub(super) fn check_queues(
 pub(crate) fn nics(
     state: &State,
     (vm, os): (VmId, Os),
-    specs: &[NicDefinition],
+    specs: &[NicSpec],
     macs: &[String],
 ) -> Result<Vec<Nic>, Refused> {
     check_count("NICs", specs.len(), DEVICES_MAX)?;

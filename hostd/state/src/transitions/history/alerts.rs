@@ -30,7 +30,7 @@ impl State {
         let resolved = self.history.open_alerts.keys();
         let resolved = resolved.filter(|id| !ids.contains(id));
         let changes = AlertChanges {
-            raised: raised.take(CHANGES_MAX).cloned().collect(),
+            raised: raised.take(CHANGES_MAX).map(for_log).collect(),
             resolved: resolved.take(CHANGES_MAX).cloned().collect(),
         };
         (!changes.raised.is_empty() || !changes.resolved.is_empty()).then_some(changes)
@@ -39,6 +39,15 @@ impl State {
     fn is_open(&self, alert: &Alert) -> bool {
         let open = self.history.open_alerts.get(&alert.id);
         open.is_some_and(|open| open.severity == alert.severity)
+    }
+}
+
+/// An alert as a command holds it. The state ignores `object_kind`, and a type that some host does
+/// not know would hold the command back.
+pub fn for_log(alert: &Alert) -> Alert {
+    Alert {
+        object_kind: None,
+        ..alert.clone()
     }
 }
 

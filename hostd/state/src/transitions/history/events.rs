@@ -10,6 +10,7 @@ use uuid::Uuid;
 use super::{Kind, causes, links};
 use crate::records::{Feature, HostRecord, Meta, Problem, State, VmRecord};
 use crate::transitions::Step;
+use crate::transitions::tasks::kind_of;
 
 const HOST_JOINED: Kind<'_> = Kind("host_joined", "info", "Host joined");
 const HOST_DOWN: Kind<'_> = Kind("host_unreachable", "critical", "Host unreachable");
@@ -30,6 +31,7 @@ const VM_MOVED: Kind<'_> = Kind("vm_moved", "info", "VM moved");
 const VM_MIGRATED: Kind<'_> = Kind("vm_migrated", "info", "VM migrated");
 const VM_ROLE: Kind<'_> = Kind("vm_replica_role", "info", "Replication role changed");
 const VM_RESTORED: Kind<'_> = Kind("vm_restored", "info", "VM restored from backup");
+const RECOVERY_RUN: Kind<'_> = Kind("recovery_run", "info", "Recovery plan completed");
 
 /// Records the history of a command that has succeeded. `object` is the object of its outcome.
 pub(crate) fn record(step: &mut Step<'_>, meta: &Meta, object: Option<Uuid>) {
@@ -282,6 +284,12 @@ fn task_event(step: &Step<'_>, task: &Task) -> Option<TimelineEntry> {
         (TaskPhase::Succeeded, Some(migration)) => {
             let text = route(step, migration.from, migration.to);
             step.event(VM_MIGRATED, subject, &text)
+        }
+        (TaskPhase::Succeeded, None)
+            if step.state.has(Feature::RecoveryRuns) && kind_of(task) == TaskKind::RecoveryRun =>
+        {
+            let operation = task.title.as_deref().unwrap_or_default();
+            step.event(RECOVERY_RUN, subject, operation)
         }
         // The task of a single disk has a volume as its object.
         (TaskPhase::Succeeded, None)

@@ -18,7 +18,7 @@ impl PoolRecord {
     ///
     /// # Errors
     /// `new` adds a Ceph monitor or an iSCSI portal, and omits a secret that the pool has.
-    pub fn check_secrets(&self, new: &PoolKind) -> Result<(), Refused> {
+    fn check_secrets(&self, new: &PoolKind) -> Result<(), Refused> {
         let exposed = match (&self.kind, new) {
             (PoolKind::CephRbd(old), PoolKind::CephRbd(new)) => exposed_key(old, new),
             (PoolKind::Iscsi(old), PoolKind::Iscsi(new)) => exposed_chap_secret(old, new),

@@ -24,6 +24,15 @@ pub const ENDED_MAX: usize = 1000;
 /// How long an ended task is kept below level 6, unless there are more than [`ENDED_MAX`].
 pub const ENDED_KEEP: Millis = Millis(7 * 24 * 3600 * 1000);
 
+/// The operation that a task performs. A run of a recovery plan is stored as a restore of the plan.
+pub fn kind_of(task: &Task) -> TaskKind {
+    let is_plan = (task.subject.as_ref()).is_some_and(|it| it.kind == "recovery_plan");
+    match task.kind {
+        TaskKind::BackupRestore if is_plan => TaskKind::RecoveryRun,
+        kind => kind,
+    }
+}
+
 impl State {
     pub(crate) fn tasks_running(&self) -> usize {
         self.tasks.len() - self.usage.ended_tasks.len() - self.jobs.len()

@@ -4,12 +4,9 @@ use api::ErrorCode;
 use api::backing::Backing;
 use api::ids::{HostId, VmId};
 use api::names::Ref;
-use api::templates::TemplateCreateRequest;
+use api::templates::TemplateCreate;
 use api::units::Mib;
-use api::vms::{
-    Boot, BootSpec, CdromSpec, Nic, NicDefinition, Transfer, VmCreate, VmDefinition, VmPatch,
-    is_default,
-};
+use api::vms::{Boot, BootSpec, CdromSpec, Nic, NicSpec, Transfer, VmCreate, VmUpdate, is_default};
 
 use crate::records::{Refused, State, VmRecord};
 use crate::rules::affinity::Burden;
@@ -29,35 +26,35 @@ pub fn variable_store(vm: &VmRecord) -> Option<bool> {
 }
 
 /// The default settings of a template that is made from an image.
-pub(super) fn for_image(state: &State, spec: &TemplateCreateRequest) -> VmDefinition {
+pub(super) fn for_image(state: &State, spec: &TemplateCreate) -> VmCreate {
     let boot = spec.settings.boot.clone().unwrap_or(BootSpec::Firmware {
         order: Vec::new(),
         secure_boot: false,
     });
-    VmDefinition::from(VmCreate {
+    VmCreate {
         display: Some(matches!(boot, BootSpec::Firmware { .. })),
         machine: state.default_machine(),
         ..VmCreate::new(spec.name.clone(), DEFAULT_MEMORY, boot)
-    })
+    }
 }
 
 /// The settings of a template that is made from a VM.
-pub(super) fn for_vm(vm: &VmRecord) -> VmDefinition {
+pub(super) fn for_vm(vm: &VmRecord) -> VmCreate {
     let mut config = of_vm(vm);
     config.omit(&|it| it.template == Transfer::Omit);
     config
 }
 
 /// A NIC for a copy of its VM, without the addresses that identify the original.
-pub(crate) fn anonymous_nic(nic: &Nic) -> NicDefinition {
-    let mut definition = NicDefinition::from(nic);
+pub(crate) fn anonymous_nic(nic: &Nic) -> NicSpec {
+    let mut definition = NicSpec::from(nic);
     definition.mac = None;
     (definition.security.iter_mut()).for_each(|it| it.addresses.clear());
     definition
 }
 
 /// A VM's settings without its disks, its identity, its secrets and what ties it to one host.
-pub(crate) fn of_vm(vm: &VmRecord) -> VmDefinition {
+pub(crate) fn of_vm(vm: &VmRecord) -> VmCreate {
     let boot = match vm.boot.clone() {
         Boot::Kernel {
             kernel,
@@ -73,13 +70,13 @@ pub(crate) fn of_vm(vm: &VmRecord) -> VmDefinition {
     let cdroms = vm.cdroms.iter().map(|cdrom| CdromSpec {
         image: cdrom.image.map(|image| Ref::Id(image.0)),
     });
-    let mut config = VmDefinition::from(api::vm_settings!(VmCreate {
+    api::vm_table!(VmCreate {
         name: vm.name.clone(),
         memory: vm.memory,
         vcpus: vm.vcpus,
         boot,
         disks: Vec::new(),
-        nics: Vec::new(),
+        nics: vm.nics.iter().map(anonymous_nic).collect(),
         on_crash: vm.on_crash,
         autostart: vm.autostart,
         uuid: None,
@@ -113,22 +110,11 @@ pub(crate) fn of_vm(vm: &VmRecord) -> VmDefinition {
         ovf_environment: None,
         host: None,
         ..vm
-    }));
-    config.nics = vm.nics.iter().map(anonymous_nic).collect();
-    macro_rules! copy {
-        ($name:ident) => {
-            config.$name.clone_from(&vm.$name);
-        };
-    }
-    api::vm_table!(added copy);
-    config
+    })
 }
 
 /// Replaces each field of `config` that `settings` has.
-pub(crate) fn overridden(
-    config: &VmDefinition,
-    settings: &VmPatch,
-) -> Result<VmDefinition, Refused> {
+pub(crate) fn overridden(config: &VmCreate, settings: &VmUpdate) -> Result<VmCreate, Refused> {
     if settings.name.is_some() || settings.disks.is_some() || settings.revision.is_some() {
         return Err(Refused::invalid(
             "`settings` cannot contain `name`, `disks` or `revision`",
@@ -154,7 +140,7 @@ pub(crate) fn overridden(
 }
 
 /// The settings of a VM that has no disks yet, which its boot order may name.
-pub(crate) fn without_boot_order(config: &VmDefinition) -> VmDefinition {
+pub(crate) fn without_boot_order(config: &VmCreate) -> VmCreate {
     let mut config = config.clone();
     if let BootSpec::Firmware { order, .. } = &mut config.boot {
         order.clear();
@@ -167,10 +153,10 @@ pub(super) fn resolved(
     step: &Step<'_>,
     id: VmId,
     near: HostId,
-    config: &VmDefinition,
+    config: &VmCreate,
     macs: &[String],
-) -> Result<VmDefinition, Refused> {
-    let identifies = |nic: &NicDefinition| {
+) -> Result<VmCreate, Refused> {
+    let identifies = |nic: &NicSpec| {
         nic.mac.is_some() || (nic.security.as_ref()).is_some_and(|it| !it.addresses.is_empty())
     };
     let unique = [

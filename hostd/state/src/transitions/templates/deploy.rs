@@ -7,8 +7,8 @@ use api::ids::{HostId, TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::pools::PoolFeature;
 use api::tasks::TaskKind;
-use api::templates::{DEPLOY_COUNT_MAX, TemplateDeployRequest, TemplateDisk};
-use api::vms::{Disk, DiskDefinition, VmDefinition, VmPatch};
+use api::templates::{DEPLOY_COUNT_MAX, TemplateDeploy, TemplateDisk};
+use api::vms::{Disk, DiskSpec, VmCreate, VmUpdate};
 use api::volumes::{Cloning, VolumeCreate};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -41,7 +41,7 @@ pub(super) fn deploy(
     step: &mut Step<'_>,
     template: &TemplateRecord,
     near: HostId,
-    request: &TemplateDeployRequest,
+    request: &TemplateDeploy,
     vms: &[DeployedIds],
 ) -> Result<(), Refused> {
     check_ready(step, template)?;
@@ -83,9 +83,11 @@ pub(super) fn deploy(
         let mut config = common.clone();
         (config.name, config.cloud_init) = (name, cloud_init.transpose()?.map(Box::new));
         let host = create_vm(step, (template, &disks), near, request, &config, ids)?;
-        let mut update = VmPatch::default();
-        update.disks = Some(create_volumes(step, request, &config, host, &disks, ids)?);
-        update.boot = Some(config.boot);
+        let update = VmUpdate {
+            disks: Some(create_volumes(step, request, &config, host, &disks, ids)?),
+            boot: Some(config.boot),
+            ..VmUpdate::default()
+        };
         spec::update(step, ids.vm, &update, &[])?;
         let mut vm = life::get(step, ids.vm)?;
         if let Some(first) = &request.windows {
@@ -119,8 +121,8 @@ fn create_vm(
     step: &mut Step<'_>,
     (template, disks): (&TemplateRecord, &[TemplateDisk]),
     near: HostId,
-    request: &TemplateDeployRequest,
-    config: &VmDefinition,
+    request: &TemplateDeploy,
+    config: &VmCreate,
     ids: &DeployedIds,
 ) -> Result<HostId, Refused> {
     let state = &*step.state;
@@ -153,12 +155,12 @@ fn create_vm(
 
 fn create_volumes(
     step: &mut Step<'_>,
-    request: &TemplateDeployRequest,
-    config: &VmDefinition,
+    request: &TemplateDeploy,
+    config: &VmCreate,
     host: HostId,
     disks: &[TemplateDisk],
     ids: &DeployedIds,
-) -> Result<Vec<DiskDefinition>, Refused> {
+) -> Result<Vec<DiskSpec>, Refused> {
     if ids.volumes.len() != disks.len() {
         return Err(Refused::new(
             api::ErrorCode::Internal,
@@ -177,7 +179,7 @@ fn create_volumes(
             ..VolumeCreate::empty(disk_name(&config.name, &step.state.volumes), disk.size)
         };
         volumes::create(step, *id, *task, host, &volume)?;
-        specs.push(DiskDefinition::from(&api::disk_table!(Disk {
+        specs.push(DiskSpec::from(&api::disk_table!(Disk {
             volume: *id,
             read_only: disk.read_only,
             limits: disk.limits,
@@ -193,7 +195,7 @@ fn create_volumes(
 }
 
 /// Disks are linked clones unless the request or the pool rules that out.
-fn cloning(state: &State, request: &TemplateDeployRequest) -> Cloning {
+fn cloning(state: &State, request: &TemplateDeploy) -> Cloning {
     let pool = request.pool.as_ref();
     let pool = pool.and_then(|pool| Some(state.pool_ref(pool)?.id));
     let best = match state.pool_supports(pool, PoolFeature::LinkedClones) {

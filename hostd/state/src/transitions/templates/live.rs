@@ -31,15 +31,11 @@ pub(super) fn begin(
         host: None,
         pool: None,
         local: false,
+        new_disk_identities: false,
     };
     let ids = |it: &ImageId| (VolumeId(derived_id(it.0, 2)), TaskId(derived_id(it.0, 3)));
     let volumes = &Vec::from_iter(images.iter().map(ids));
-    clone::clone(
-        step,
-        capture.vm,
-        &request.into(),
-        Minted { vm, volumes, macs },
-    )?;
+    clone::clone(step, capture.vm, &request, Minted { vm, volumes, macs })?;
     let mut copy = life::get(step, vm)?;
     // Tags would select the clone for backups.
     copy.tags.clear();

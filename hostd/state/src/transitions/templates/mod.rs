@@ -22,11 +22,10 @@ use api::names::{NAME_LEN_MAX, Name, Ref};
 use api::projects::ObjectKind;
 use api::tasks::TaskKind;
 use api::templates::{
-    Template, TemplateCreateRequest, TemplateDeployRequest, TemplateDisk, TemplatePhase,
-    TemplateUpdate,
+    Template, TemplateCreate, TemplateDeploy, TemplateDisk, TemplatePhase, TemplateUpdate,
 };
 use api::units::{Mib, Percent};
-use api::vms::NicDefinition;
+use api::vms::NicSpec;
 use api::volumes::{SIZE_MAX, VolumePhase};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -58,7 +57,7 @@ pub enum TemplateChange {
         /// The host that received the request.
         host: HostId,
         /// The request.
-        spec: Box<TemplateCreateRequest>,
+        spec: Box<TemplateCreate>,
         /// A fresh ID for each disk of the source VM.
         images: Vec<ImageId>,
         /// An unused MAC address per NIC, needed only to validate the settings.
@@ -82,7 +81,7 @@ pub enum TemplateChange {
         /// The host that received the request.
         host: HostId,
         /// The request.
-        spec: Box<TemplateDeployRequest>,
+        spec: Box<TemplateDeploy>,
         /// Fresh IDs for each VM.
         vms: Vec<DeployedIds>,
     },
@@ -160,7 +159,7 @@ impl State {
             return Ok(());
         }
         let id = Ref::Id(id);
-        let refers = |nic: &NicDefinition| {
+        let refers = |nic: &NicSpec| {
             nic.network == id || nic.security.iter().any(|it| it.groups.contains(&id))
         };
         self.no_template_uses(noun, name, &|it| it.config.nics.iter().any(refers))
@@ -293,7 +292,7 @@ fn create(
     step: &Step<'_>,
     (id, task): (TemplateId, TaskId),
     near: HostId,
-    spec: &TemplateCreateRequest,
+    spec: &TemplateCreate,
     images: &[ImageId],
     macs: &[String],
 ) -> Result<TemplateRecord, Refused> {

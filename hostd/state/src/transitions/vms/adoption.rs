@@ -1,6 +1,6 @@
 //! Gives an existing VM the definition from a backup, recovery point or snapshot.
 
-use api::vms::{NIC_SETTINGS, NicDefinition, Setting, VM_SETTINGS, VmDefinition};
+use api::vms::{NIC_SETTINGS, NicSpec, Setting, VM_SETTINGS, VmCreate};
 
 use crate::records::{Refused, VmRecord};
 use crate::rules::vms::{firmware, pci_slots, sectors, spec};
@@ -29,13 +29,13 @@ impl Source {
     }
 
     /// Gives the NICs that `vm` still has those of its added settings that are not to be replaced.
-    pub(crate) fn keep_nic_settings(self, config: &mut VmDefinition, vm: &VmRecord) {
+    pub(crate) fn keep_nic_settings(self, config: &mut VmCreate, vm: &VmRecord) {
         for nic in &mut config.nics {
             if let Some(own) = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref()) {
                 macro_rules! keep {
                     ($name:ident) => {
                         if !self.replaces(Setting::of(NIC_SETTINGS, stringify!($name))) {
-                            nic.$name = NicDefinition::from(own).$name;
+                            nic.$name = NicSpec::from(own).$name;
                         }
                     };
                 }
@@ -49,7 +49,7 @@ impl Source {
 pub(crate) fn adopt(
     step: &Step<'_>,
     current: &VmRecord,
-    definition: &VmDefinition,
+    definition: &VmCreate,
     source: Source,
     macs: &[String],
 ) -> Result<VmRecord, Refused> {
@@ -87,7 +87,7 @@ pub(super) fn copy(vm: &mut VmRecord, new: VmRecord, source: Source) {
 }
 
 /// A VM's settings with its disks and identity, but without secrets and ties to one host.
-pub(crate) fn settings(vm: &VmRecord) -> VmDefinition {
+pub(crate) fn settings(vm: &VmRecord) -> VmCreate {
     let mut config = config::of_vm(vm);
     config.uuid = Some(vm.uuid());
     config.nics = vm.nics.iter().map(Into::into).collect();

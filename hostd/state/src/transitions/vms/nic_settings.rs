@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 use api::cloud_init::CloudInitInterface;
 use api::ids::NetworkId;
-use api::vms::{Boot, BootDevice, BootSpec, Nic, NicDefinition, VmDefinition};
+use api::vms::{Boot, BootDevice, BootSpec, Nic, NicSpec, VmCreate};
 use ipnet::IpNet;
 
 use crate::records::{Feature, State, VmRecord};
@@ -31,7 +31,7 @@ impl Identity {
         }
     }
 
-    fn of_spec(state: &State, nic: &NicDefinition) -> Self {
+    fn of_spec(state: &State, nic: &NicSpec) -> Self {
         let declared = nic.security.as_ref().map(|it| it.addresses.clone());
         Self {
             mac: nic.mac.as_deref().map(str::to_ascii_lowercase),
@@ -196,15 +196,11 @@ pub(super) fn repair(state: &State, vm: &mut VmRecord) {
 }
 
 /// Repairs the settings in a backup, and renumbers them if the restore has its own list of NICs.
-pub(crate) fn restored(
-    state: &State,
-    config: &mut VmDefinition,
-    replacement: Option<&[NicDefinition]>,
-) {
+pub(crate) fn restored(state: &State, config: &mut VmCreate, replacement: Option<&[NicSpec]>) {
     if !state.has(Feature::NicSettings) {
         return;
     }
-    let identities = |nics: &[NicDefinition]| -> Vec<Identity> {
+    let identities = |nics: &[NicSpec]| -> Vec<Identity> {
         nics.iter().map(|it| Identity::of_spec(state, it)).collect()
     };
     let old = identities(&config.nics);

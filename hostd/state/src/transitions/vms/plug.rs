@@ -18,9 +18,7 @@ use api::names::Ref;
 use api::networks::NetworkPhase;
 use api::tasks::TaskKind;
 use api::units::Mib;
-use api::vms::{
-    Boot, BootDevice, DEVICES_MAX, Disk, DiskDefinition, Nic, NicChange, NicDefinition, VmPhase,
-};
+use api::vms::{Boot, BootDevice, DEVICES_MAX, Disk, DiskSpec, Nic, NicSpec, NicUpdate, VmPhase};
 use api::volumes::VolumePhase;
 
 use super::{life, nic_settings, seeds};
@@ -124,7 +122,7 @@ pub(crate) fn change(
                 Some(limits) => limit_nic(&mut vm, mac, limits)?,
                 None => nic_with(&mut vm, mac)?,
             };
-            let mut old = NicChange::from(&*nic);
+            let mut old = NicUpdate::from(&*nic);
             // A NIC that may have been connected despite a failure must not be shown as isolated.
             (old.disconnected).take_if(|_| to.disconnected == Some(false));
             let name = (old.acpi_index.take(), old.acpi_label.take());
@@ -369,11 +367,7 @@ fn room(what: &str, count: usize, most: usize) -> Result<(), Refused> {
     ))
 }
 
-fn add_disk(
-    step: &Step<'_>,
-    vm: &mut VmRecord,
-    spec: &DiskDefinition,
-) -> Result<VolumeId, Refused> {
+fn add_disk(step: &Step<'_>, vm: &mut VmRecord, spec: &DiskSpec) -> Result<VolumeId, Refused> {
     room("disks", vm.disks.len(), step.state.maximums().disks)?;
     let disks = spec::disks(
         step.state,
@@ -417,7 +411,7 @@ fn add_disk(
 fn add_nic(
     step: &Step<'_>,
     vm: &mut VmRecord,
-    spec: &NicDefinition,
+    spec: &NicSpec,
     mac: &str,
 ) -> Result<String, Refused> {
     room("NICs", vm.nics.len(), DEVICES_MAX)?;

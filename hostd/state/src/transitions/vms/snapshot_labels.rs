@@ -1,6 +1,6 @@
 //! The names and descriptions of snapshots. Hosts know a snapshot only by its number.
 
-use api::ids::{TaskId, VmId};
+use api::ids::{ScheduleId, TaskId, VmId};
 use api::names::Name;
 use api::snapshots::{SnapshotCreate, SnapshotUpdate};
 
@@ -9,15 +9,21 @@ use crate::records::schedules::Lifetime;
 use crate::records::vms::snapshots::SnapshotAct;
 use crate::records::{Outcome, Refused};
 use crate::rules::vms::snapshots::check_description;
-use crate::transitions::Step;
+use crate::transitions::{Step, clock};
+
+pub(crate) fn lifetime(step: &Step<'_>, seconds: u32, schedule: Option<ScheduleId>) -> Lifetime {
+    let expiry = (seconds > 0).then(|| clock::deadline(step, u64::from(seconds) * 1000));
+    Lifetime { expiry, schedule }
+}
 
 pub(crate) fn take(
     step: &mut Step<'_>,
     id: VmId,
     task: TaskId,
     spec: &SnapshotCreate,
-    lifetime: Lifetime,
+    schedule: Option<ScheduleId>,
 ) -> Result<Outcome, Refused> {
+    let lifetime = lifetime(step, spec.expire_seconds, schedule);
     check_description(&spec.description)?;
     let skip_freeze = spec.quiesce == Some(false) && !spec.memory;
     let (act, name) = (SnapshotAct::Take, &spec.name);

@@ -9,7 +9,7 @@ use api::images::{ImageKind, ImagePhase};
 use api::projects::ObjectKind;
 use api::units::Millis;
 use api::vms::{
-    Boot, BootDevice, CdromSpec, CpuModel, Firmware, VmDefinition, VmIntent, VmPatch, VmPhase,
+    Boot, BootDevice, CdromSpec, CpuModel, Firmware, VmCreate, VmIntent, VmPhase, VmUpdate,
 };
 use uuid::Uuid;
 
@@ -30,7 +30,7 @@ pub(crate) fn create(
     step: &mut Step<'_>,
     id: VmId,
     near: HostId,
-    spec: &VmDefinition,
+    spec: &VmCreate,
     macs: &[String],
 ) -> Result<Outcome, Refused> {
     Step::fresh(&step.state.vms, "VM", id.0, &spec.name)?;
@@ -59,7 +59,7 @@ pub(crate) fn record(
     step: &Step<'_>,
     id: VmId,
     host: &HostRecord,
-    spec: &VmDefinition,
+    spec: &VmCreate,
     macs: &[String],
 ) -> Result<VmRecord, Refused> {
     spec.check_settings()?;
@@ -174,7 +174,7 @@ pub(crate) fn record(
 pub(crate) fn update(
     step: &mut Step<'_>,
     id: VmId,
-    update: &VmPatch,
+    update: &VmUpdate,
     macs: &[String],
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;

@@ -2,7 +2,7 @@
 
 use api::ids::UserId;
 use api::users::Role;
-use hostd_state::edits::Edit;
+use hostd_state::transitions::edits::Edit;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Deletion protection. The model test covers restores, copies and failovers.
 
-use hostd_state::space::StorageChange;
+use hostd_state::apply::command::storage::StorageChange;
 
 use super::*;
 

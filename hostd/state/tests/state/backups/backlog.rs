@@ -1,6 +1,6 @@
 //! Runs that exceed the job queue, and restores during a run.
 
-use hostd_state::invariants;
+use hostd_state::apply::invariants;
 
 use super::*;
 

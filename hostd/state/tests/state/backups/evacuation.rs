@@ -2,9 +2,9 @@
 
 use api::migration::{MigrationProgress, VmMigrate};
 use api::units::Millis;
-use hostd_state::balancing::automatic_move;
-use hostd_state::level::LEVEL;
-use hostd_state::vms::migration::MigrationReport;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::rules::balancing::automatic_move;
+use hostd_state::transitions::vms::migration::MigrationReport;
 
 use super::*;
 use crate::balancing::simulation::Simulation;

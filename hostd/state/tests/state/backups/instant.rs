@@ -3,9 +3,10 @@
 use api::backups::{BackupDiskAttach, BackupDiskRestore};
 use api::units::Millis;
 use hostd_state::VmReport;
-use hostd_state::space::StorageChange;
-use hostd_state::vms::plug::VmChange;
-use hostd_state::volumes::on_demand::{CopyProgress, CopyReport, Origin};
+use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::records::volumes::on_demand::{CopyProgress, Origin};
+use hostd_state::transitions::volumes::on_demand::CopyReport;
 
 use super::*;
 

@@ -3,7 +3,8 @@
 use api::configuration_backups::ConfigurationBackupSet;
 use api::projects::ObjectKind;
 use api::units::Millis;
-use hostd_state::projects::{ObjectId, ProjectChange};
+use hostd_state::records::access::ObjectId;
+use hostd_state::transitions::projects::ProjectChange;
 use serde_json::{from_value, json};
 
 use super::clock::{back_up_at, catalog};

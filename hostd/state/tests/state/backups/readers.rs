@@ -1,6 +1,6 @@
 //! The admission of the VMs that browse backups.
 
-use hostd_state::placement;
+use hostd_state::rules::placement;
 
 use super::*;
 use crate::common::three::GAMMA;

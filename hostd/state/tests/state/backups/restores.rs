@@ -1,6 +1,6 @@
 //! Restores, schedules and quotas.
 
-use hostd_state::projects::ProjectChange;
+use hostd_state::transitions::projects::ProjectChange;
 use serde_json::{Value, from_value, json};
 
 use super::*;

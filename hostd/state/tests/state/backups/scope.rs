@@ -1,7 +1,7 @@
 //! Schedules that cover projects or all VMs.
 
 use api::backup_schedules::BackupScope;
-use hostd_state::projects::ProjectChange;
+use hostd_state::transitions::projects::ProjectChange;
 use serde_json::{Value, from_value, json};
 
 use super::*;

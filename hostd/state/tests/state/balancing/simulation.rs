@@ -8,8 +8,8 @@ use api::migration::VmMigrate;
 use api::names::Ref;
 use api::units::Mib;
 use api::vms::VmCreate;
-use hostd_state::balancing::{self, Counters, History};
-use hostd_state::vms::migration::MigrationReport;
+use hostd_state::rules::balancing::{self, Counters, History};
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Command, Report};
 use uuid::Uuid;
 

@@ -9,7 +9,6 @@ use api::failover::{OnHang, RestartPriority};
 use api::graphics::Graphics;
 use api::ids::*;
 use api::images::{ImageFormat, ImageKind};
-use api::limits::RateLimits;
 use api::names::{Name, Ref};
 use api::networks::{NetworkCreate, NetworkKind};
 use api::placement::Placement;
@@ -18,9 +17,9 @@ use api::units::{Mib, Millis, Percent};
 use api::users::{AuditRecord, Role, Secret, TokenKind};
 use api::vms::*;
 use api::volumes::{Cloning, VolumeCreate, VolumeUpdate};
-use hostd_state::hosts::Peer;
-use hostd_state::vms::plug::VmChange;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::hosts::Peer;
+use hostd_state::records::vms::changes::VmChange;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Command, Idempotency, Meta, Report, VmReport};
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -184,7 +183,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
 }
 
 fn volume_move_command() -> impl Strategy<Value = Command> {
-    use hostd_state::moves::MoveReport::{CleanedUp, Starting, Synchronized};
+    use hostd_state::transitions::moves::MoveReport::{CleanedUp, Starting, Synchronized};
     let volume = || id(2).prop_map(VolumeId);
     let report = prop::sample::select(vec![Starting(1), Synchronized(1), CleanedUp]);
     prop_oneof![
@@ -439,7 +438,7 @@ pub fn at(state: &hostd_state::State, command: Command) -> Command {
             vm,
             of,
             spec:
-                api::vms::VmCloneRequest {
+                api::vms::VmClone {
                     name,
                     snapshot: Some(snapshot),
                     host,
@@ -451,6 +450,7 @@ pub fn at(state: &hostd_state::State, command: Command) -> Command {
             let taken = state.vm(of).and_then(|vm| vm.snapshots.taken.last());
             let snapshot = taken.map_or(snapshot, |taken| taken.name.clone());
             let spec = VmClone {
+                new_disk_identities: false,
                 name,
                 snapshot: Some(snapshot),
                 host,
@@ -460,7 +460,7 @@ pub fn at(state: &hostd_state::State, command: Command) -> Command {
             Command::VmClone {
                 vm,
                 of,
-                spec: spec.into(),
+                spec,
                 volumes,
                 macs,
             }
@@ -553,16 +553,7 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
         volume,
         report: Report::Ready,
     };
-    let disk = |volume: VolumeId| DiskSpec {
-        volume: Ref::Id(volume.0),
-        read_only: false,
-        limits: RateLimits::default(),
-        bus: None,
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
-    };
+    let disk = |volume: VolumeId| DiskSpec::new(Ref::Id(volume.0));
     let rest = [
         join(OTHER, "gamma", "c", None),
         Command::HostApprove { host: OTHER },
@@ -594,8 +585,7 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
             spec: VmCreate {
                 disks: vec![disk(root)],
                 ..plain("a")
-            }
-            .into(),
+            },
             macs: vec![],
         },
         Command::VmCreate {
@@ -606,8 +596,7 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
                 disks: vec![disk(shared)],
                 start_after: vec![Ref::Id(web.0)],
                 ..plain("b")
-            }
-            .into(),
+            },
             macs: vec![],
         },
         Command::VmCreate {
@@ -617,8 +606,7 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
                 memory: Mib(300),
                 host: Some(Ref::Id(OTHER.0)),
                 ..plain("c")
-            }
-            .into(),
+            },
             macs: vec![],
         },
         // So that the second could go there.
@@ -645,7 +633,9 @@ pub fn sequence() -> impl Strategy<Value = Vec<(Meta, Command)>> {
         // A cluster at level 2 evacuates by suspending, and refuses newer commands.
         if is_level_2 {
             all[0].1 = Command::LevelRaise { level: 2 };
-            rest.retain(|(meta, command)| hostd_state::level::needs(meta, command) <= Some(2));
+            rest.retain(|(meta, command)| {
+                hostd_state::apply::level::needs(meta, command) <= Some(2)
+            });
         } else if rest.len().is_multiple_of(3) {
             all.insert(1, (Meta::host(Millis(1)), crate::encryption::import(&[1])));
             for (index, (_, command)) in all.iter_mut().chain(&mut rest).enumerate() {

@@ -9,9 +9,10 @@ use api::units::{Mib, Millis};
 use api::users::{Role, Secret};
 use api::vms::*;
 use api::volumes::VolumeCreate;
-use hostd_state::hosts::Peer;
-use hostd_state::level::LEVEL;
-use hostd_state::{Applied, Command, Fault, Meta, Refused, Report, State, VmReport, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::apply::level::LEVEL;
+use hostd_state::records::hosts::Peer;
+use hostd_state::{Applied, Command, Fault, Meta, Refused, Report, State, VmReport};
 use uuid::Uuid;
 
 use crate::replay::corpus::Log;
@@ -147,7 +148,7 @@ impl World {
             Ok(_) => panic!("{shown} was not refused"),
             Err(r) => format!(
                 "{}: {} | {}",
-                hostd_state::refused::code_name(r.code),
+                hostd_state::records::refused::code_name(r.code),
                 r.message,
                 r.hint
             ),
@@ -351,7 +352,7 @@ pub fn create(vm: VmId, spec: VmCreate) -> Command {
     Command::VmCreate {
         vm,
         host: HOST,
-        spec: spec.into(),
+        spec,
         macs,
     }
 }
@@ -361,11 +362,7 @@ pub fn update(vm: VmId, update: VmUpdate) -> Command {
     let macs = macs
         .map(|(at, _)| format!("52:54:00:01:{:02x}:{at:02x}", vm.0.as_u128() & 0xff))
         .collect();
-    Command::VmUpdate {
-        vm,
-        update: update.into(),
-        macs,
-    }
+    Command::VmUpdate { vm, update, macs }
 }
 
 /// An update in JSON, which can have any setting.
@@ -375,27 +372,11 @@ pub fn patch(vm: VmId, fields: serde_json::Value) -> Command {
 }
 
 pub fn disk(text: &str) -> DiskSpec {
-    DiskSpec {
-        volume: by_name(text),
-        read_only: false,
-        limits: Default::default(),
-        bus: Default::default(),
-        scsi_address: None,
-        queues: None,
-        on_error: Default::default(),
-        physical_sector_size: None,
-    }
+    DiskSpec::new(by_name(text))
 }
 
 pub fn nic(text: &str) -> NicSpec {
-    NicSpec {
-        network: by_name(text),
-        mac: None,
-        limits: Default::default(),
-        model: None,
-        queues: None,
-        security: None,
-    }
+    NicSpec::new(by_name(text))
 }
 
 pub fn observed(vm: VmId, generation: u64, report: VmReport) -> Command {

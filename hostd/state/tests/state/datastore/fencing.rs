@@ -3,7 +3,8 @@
 use api::failover::OnHostLoss;
 use api::units::Millis;
 use api::vms::{VmCreate, VmExit, VmPhase};
-use hostd_state::{Meta, VmReport, Want, invariants};
+use hostd_state::apply::invariants;
+use hostd_state::{Meta, VmReport, Want};
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use api::network_services::Reservation;
-use hostd_state::networks::services::ServiceChange;
-use hostd_state::snapshot;
+use hostd_state::apply::snapshot;
+use hostd_state::transitions::networks::services::ServiceChange;
 use serde_json::{Value, from_value, json};
 
 use super::*;

@@ -3,8 +3,8 @@
 use api::hosts::NumaNode;
 use api::migration::VmMigrate;
 use api::units::Mib;
-use hostd_state::vms::migration::MigrationReport;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use serde_json::{Value, json};
 
 use super::*;

@@ -1,7 +1,7 @@
 //! Machine types, the clock, VMware's devices, and changes of bus and model.
 
-use hostd_state::vms::pci_slots::ObservedDevice;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::machine::ObservedDevice;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use serde_json::{Value, json};
 
 use super::*;
@@ -90,7 +90,7 @@ fn older_hosts_receive_none_of_it() {
         set(json!({"nics": [{"network": "lan", "model": "vmxnet3"}]})),
         observed(WEB, 1, VmReport::RtcOffset(5)),
     ] {
-        let needs = hostd_state::level::needs(&meta, &command);
+        let needs = hostd_state::apply::level::needs(&meta, &command);
         assert_eq!(needs, Some(4), "{command:?}");
     }
 }
@@ -194,7 +194,7 @@ fn lsi_needs_level_7() {
     let meta = hostd_state::Meta::host(world.at);
     for bus in ["lsi-sas", "lsi"] {
         let command = set_bus(&mut world, "data", json!({"bus": bus}));
-        assert_eq!(hostd_state::level::needs(&meta, &command), Some(7));
+        assert_eq!(hostd_state::apply::level::needs(&meta, &command), Some(7));
         let refusal = world.refused(set(json!({"slot_numbers": {format!("{bus}0"): 160}})));
         assert!(refusal.contains("no NIC or SCSI controller"), "{refusal}");
     }
@@ -284,7 +284,7 @@ fn a_boot_disk_that_the_firmware_cannot_reach_on_lsi_has_a_warning() {
 fn an_earlier_level_gets_sata_for_lsi() {
     let vm = json!({"name": "web", "memory": 64, "vcpus": 1, "boot": {"firmware": {}},
         "disks": [{"volume": "data", "bus": "lsi-sas"}], "slot_numbers": {"lsi-sas0": 160}});
-    let vm: api::vms::VmDefinition = serde_json::from_value(vm).unwrap();
+    let vm: api::vms::VmCreate = serde_json::from_value(vm).unwrap();
     assert_eq!(vm.clone().for_level(7), vm);
     let earlier = vm.for_level(6);
     assert_eq!(earlier.disks[0].bus, Some(DiskBus::Sata));
@@ -331,7 +331,7 @@ fn a_hot_added_disk_gets_a_vacated_target_last() {
 fn a_disk_that_replaces_another_in_one_request_gets_another_target() {
     let mut world = running_on_pvscsi(5);
     let spec = json!({"disks": [{"volume": "root", "bus": "pvscsi"}]});
-    let request = hostd_state::vms::apply::Request {
+    let request = hostd_state::transitions::vms::apply::Request {
         vm: WEB,
         task: world.task(),
         spec: serde_json::from_value(spec).unwrap(),

@@ -1,6 +1,6 @@
 //! Static addresses and boot entries follow their NICs.
 
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::snapshots::SnapshotAct;
 
 use super::*;
 

@@ -1,9 +1,9 @@
 //! Devices keep their PCI addresses.
 
 use api::templates::{TemplateCreate, TemplateDeploy};
-use hostd_state::templates::{DeployedIds, TemplateChange};
-use hostd_state::vms::pci_slots::ObservedDevice;
-use hostd_state::vms::snapshots::SnapshotAct;
+use hostd_state::records::vms::machine::ObservedDevice;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::transitions::templates::{DeployedIds, TemplateChange};
 
 use super::*;
 
@@ -63,7 +63,7 @@ fn adding_and_removing_devices_moves_no_other_device() {
         assert_eq!(world.vm(WEB).pci_slots.is_empty(), level == 3);
         world.ok(raise());
         assert_eq!(layout(&world, WEB), FIRST);
-        plug(&mut world, VmChange::AddDisk(disk("root").into()));
+        plug(&mut world, VmChange::AddDisk(disk("root")));
         let before = world.vm(WEB).pci_slots.clone();
         let display = VmUpdate {
             display: Some(true),
@@ -121,7 +121,7 @@ fn replaced_lists_keep_the_slots_and_the_order_of_disks() {
 fn a_hot_added_disk_stays_in_its_port_until_it_is_removed() {
     let mut world = world(4);
     run(&mut world);
-    let task = plug(&mut world, VmChange::AddDisk(disk("root").into()));
+    let task = plug(&mut world, VmChange::AddDisk(disk("root")));
     assert_eq!(layout(&world, WEB), FIRST);
     report_devices(&mut world, Some(29));
     plugged(&mut world, task);
@@ -142,7 +142,7 @@ fn a_hot_added_disk_stays_in_its_port_until_it_is_removed() {
 fn a_guest_that_booted_below_level_4_keeps_the_layout_that_its_host_reports() {
     let mut world = world(3);
     run(&mut world);
-    let task = plug(&mut world, VmChange::AddDisk(disk("root").into()));
+    let task = plug(&mut world, VmChange::AddDisk(disk("root")));
     plugged(&mut world, task);
     let mut snapshotted = World {
         state: world.state.clone(),
@@ -222,16 +222,13 @@ fn deploy_and_clone(world: &mut World) -> VmId {
     let create = TemplateChange::Create {
         task: world.task(),
         host: HOST,
-        spec: Box::new(
-            TemplateCreate {
-                name: name("golden"),
-                vm: Some(by_name("web")),
-                image: None,
-                disk_size: None,
-                settings: VmUpdate::default(),
-            }
-            .into(),
-        ),
+        spec: Box::new(TemplateCreate {
+            name: name("golden"),
+            vm: Some(by_name("web")),
+            image: None,
+            disk_size: None,
+            settings: VmUpdate::default(),
+        }),
         images: vec![ImageId(Uuid::from_u128(71))],
         macs: macs(1),
     };
@@ -241,7 +238,7 @@ fn deploy_and_clone(world: &mut World) -> VmId {
     };
     let deploy = TemplateChange::Deploy {
         host: HOST,
-        spec: Box::new(TemplateDeploy::new(name("app")).into()),
+        spec: Box::new(TemplateDeploy::new(name("app"))),
         vms: vec![DeployedIds {
             vm: deployed,
             volumes: vec![(VolumeId(deployed.0), world.task())],
@@ -256,13 +253,13 @@ fn deploy_and_clone(world: &mut World) -> VmId {
         vm: DB,
         of: WEB,
         spec: VmClone {
+            new_disk_identities: false,
             name: name("db"),
             snapshot: None,
             host: None,
             pool: None,
             local: false,
-        }
-        .into(),
+        },
         volumes: vec![(VolumeId(Uuid::from_u128(73)), world.task())],
         macs: macs(3),
     };

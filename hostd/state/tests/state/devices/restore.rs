@@ -3,7 +3,8 @@
 use api::backup_targets::{BackupLocation, BackupTargetCreate};
 use api::backups::{VmBackupCreate, VmRestore};
 use api::users::Secret;
-use hostd_state::backups::*;
+use hostd_state::jobs::backups::*;
+use hostd_state::records::backups::*;
 
 use super::*;
 
@@ -88,7 +89,7 @@ pub(super) fn restore(world: &mut World, spec: VmRestore) {
             macs: vec!["02:00:00:00:01:00".into(), "02:00:00:00:01:01".into()],
         },
         host: HOST,
-        spec: Box::new(spec.into()),
+        spec: Box::new(spec),
     };
     change(world, restore);
     let report = Report::Ready;

@@ -1,12 +1,12 @@
 //! The dry run of an import plan.
 
 use api::projects::{ProjectSpec, Quota};
-use hostd_state::projects::ProjectChange;
-use hostd_state::space::{Measurement, Storage};
+use hostd_state::records::space::{Measurement, Storage};
+use hostd_state::transitions::projects::ProjectChange;
 
 use super::*;
 
-fn preview(world: &World, spec: &ImportPlanRequest, vms: &[ImportSourceVm]) -> ImportPlanPreview {
+fn preview(world: &World, spec: &ImportPlanCreate, vms: &[ImportSourceVm]) -> ImportPlanPreview {
     world
         .state
         .import_preview(HOST, spec, vms, &Inspections::new())
@@ -171,7 +171,7 @@ fn memory_space_and_quota_must_suffice_for_the_vms_together() {
         (vm.memory, vm.disks[0].size_bytes) = (Mib(1024), 1 << 30);
         vm.nics.clear();
     }
-    let second_lacks = |world: &World, spec: &ImportPlanRequest, reason| {
+    let second_lacks = |world: &World, spec: &ImportPlanCreate, reason| {
         let preview = preview(world, spec, &vms);
         assert_blocked(&preview, &["", reason]);
         assert!(!preview.fits);

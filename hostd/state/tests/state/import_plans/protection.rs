@@ -120,7 +120,7 @@ fn accept(world: &mut World) -> Command {
 #[test]
 fn what_is_left_of_a_failed_copy_can_be_exported_once_it_is_accepted() {
     let mut world = copying(1);
-    let volume = hostd_state::exports::Subject::Volume(entry(&world).volumes[0]);
+    let volume = hostd_state::jobs::exports::Subject::Volume(entry(&world).volumes[0]);
     copy(&mut world, CopyReport::Halted(fault("source_changed")));
     let command = accept(&mut world);
     assert!(

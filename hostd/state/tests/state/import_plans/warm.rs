@@ -113,6 +113,8 @@ fn seal(world: &mut World) {
 #[test]
 fn a_warm_copy_catches_up_frees_its_slot_and_cuts_over() {
     let mut world = inspected(2);
+    let shown = world.state.import_plan_view(plan(&world));
+    assert_eq!((shown.mode, shown.warm), (ImportMode::Warm, true));
     request_cutover(&mut world, None);
     let first = pass(&mut world);
     assert_eq!(phases(&world), [Copying, Queued]);

@@ -1,7 +1,8 @@
 //! Moves that encrypt, decrypt or rekey a volume.
 
 use api::encryption::HostKeys;
-use hostd_state::encryption::{ClusterKeyRecord, EncryptionChange, KeyOwner, alternate_id};
+use hostd_state::records::encryption::{ClusterKeyRecord, KeyOwner, alternate_id};
+use hostd_state::transitions::encryption::EncryptionChange;
 use serde_json::Value;
 
 use super::*;

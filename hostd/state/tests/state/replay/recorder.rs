@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::tasks::TaskPhase;
 use api::units::Millis;
-use hostd_state::level::needs;
+use hostd_state::apply::level::needs;
 use hostd_state::{Command, Meta, State};
 use serde_json::Value;
 use uuid::Uuid;

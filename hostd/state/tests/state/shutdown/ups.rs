@@ -3,7 +3,7 @@
 use api::migration::VmMigrate;
 use api::tasks::TaskPhase;
 use api::ups::UpsSpec;
-use hostd_state::shutdown::UpsChange;
+use hostd_state::jobs::shutdown::ups::UpsChange;
 use serde_json::{from_value, json};
 
 use super::*;

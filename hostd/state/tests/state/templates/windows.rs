@@ -19,7 +19,7 @@ fn deploy_windows(world: &mut World, os: Os, settings: Value) -> Command {
     command
 }
 
-fn spec_of(command: &mut Command) -> &mut api::templates::TemplateDeployRequest {
+fn spec_of(command: &mut Command) -> &mut api::templates::TemplateDeploy {
     match command {
         Command::Template {
             change: TemplateChange::Deploy { spec, .. },
@@ -121,7 +121,7 @@ fn deleting_the_answer_file_forgets_the_secrets_and_keeps_the_address() {
     });
     let command = deploy_windows(&mut world, Os::WindowsServer, settings);
     let meta = hostd_state::Meta::host(Millis(0));
-    assert_eq!(hostd_state::level::needs(&meta, &command), Some(4));
+    assert_eq!(hostd_state::apply::level::needs(&meta, &command), Some(4));
     world.ok(command.clone());
     let restored = snapshot::decode(&snapshot::encode(&world.state).unwrap()).unwrap();
     assert_eq!(restored, world.state);

@@ -43,7 +43,7 @@ mod tests {
     use std::sync::Arc;
 
     use api::ids::{HostId, PoolId};
-    use hostd_state::pools::luns::LunBinding;
+    use hostd_state::records::pools::LunBinding;
 
     use super::*;
     use crate::driver::{Ownership, PoolDriver};

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use hostd_state::pools::luns::LunBinding;
+use hostd_state::records::pools::LunBinding;
 
 use super::units::{Locks, Session};
 use super::{Target, guard};

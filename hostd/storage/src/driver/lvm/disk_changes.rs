@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 
 use api::units::{Bytes, Percent};
-use hostd_state::pools::lvm::{AddedDisk, DiskChange, DiskProgress};
+use hostd_state::records::pools::{AddedDisk, DiskChange};
+use hostd_state::transitions::pools::lvm::DiskProgress;
 
 use super::mirror::{self, ARRAYS, PhysicalVolume, legs};
 use super::{

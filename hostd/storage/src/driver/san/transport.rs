@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use api::ids::HostId;
 use api::pools::{Iscsi, PoolPath, SharedLun};
-use hostd_state::pools::luns::LunBinding;
+use hostd_state::records::pools::LunBinding;
 
 use super::nvme::Subsystem;
 use super::{Membership, adapters};

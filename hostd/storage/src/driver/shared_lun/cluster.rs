@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use api::ids::{ImageId, PoolId, VolumeId};
 use api::pools::SharedLun;
-pub use hostd_state::pools::datastore::RecoveredVolume;
+pub use hostd_state::transitions::pools::datastore::RecoveredVolume;
 
 use crate::driver::Result;
 

@@ -3,8 +3,8 @@
 use std::fmt::Display;
 
 use api::ids::{ImageId, VolumeId};
-use hostd_state::encryption::KeyLabel;
-use hostd_state::moves::mark::MoveMark;
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
 
 use super::cluster::{RecoveredVolume, VolumeLabel};
 use super::metadata::{Group, Lv};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use api::ids::{HostId, PoolId};
 use api::pools::NfsServerKind;
-use hostd_state::pools::nfs_locks::NfsClient;
+use hostd_state::records::pools::nfs_locks::NfsClient;
 use tokio::time::Instant;
 use uuid::Uuid;
 

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use api::ids::HostId;
 use api::pools::PoolPhase;
-use hostd_state::pools::PoolRecord;
-use hostd_state::pools::datastore::{DatastoreChange, DatastoreRecord, Stage};
+use hostd_state::records::pools::PoolRecord;
+use hostd_state::records::pools::datastore::{DatastoreRecord, Stage};
+use hostd_state::transitions::pools::datastore::DatastoreChange;
 use hostd_state::{Command, Fault, Report, State};
 use hostd_sys::tasks::spawn;
 use tracing::{info, warn};
@@ -245,12 +246,7 @@ fn perform(
             Err(error) => return not_added(*number, error),
         },
         Duty::SetUp { key, how } => match datastore.set_up(*how) {
-            Ok(mut volumes) => {
-                if let Some(level) = member.look(|state, _, _| state.level()) {
-                    volumes.iter_mut().for_each(|it| it.fit_level(level));
-                }
-                DatastoreChange::SetUp { key: *key, volumes }
-            }
+            Ok(volumes) => DatastoreChange::SetUp { key: *key, volumes },
             Err(error @ DriverError::Fenced) => return Err(error),
             Err(error) if *how == SetUp::Reclaim => return Err(error),
             Err(error) => return not_created(error),

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{PoolPhase, SharedLun};
 use api::volumes::VolumePhase;
-use hostd_state::pools::PoolRecord;
-use hostd_state::pools::datastore::{DatastoreChange, DatastoreRecord, Stage};
+use hostd_state::records::pools::PoolRecord;
+use hostd_state::records::pools::datastore::{DatastoreRecord, Stage};
+use hostd_state::transitions::pools::datastore::DatastoreChange;
 use hostd_state::{Command, Fault, State, VmRecord};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 

@@ -8,7 +8,7 @@ use api::ids::{HostId, ImageId, VmId};
 use api::images::ImageFormat;
 use api::units::{Millis, Percent};
 use hostd_state::State;
-use hostd_state::encryption::{Tables, alternate_id};
+use hostd_state::records::encryption::{Tables, alternate_id};
 use serde_json::{Value, json};
 
 use super::*;

@@ -7,7 +7,7 @@ use api::ids::PoolId;
 use api::pools::Medium;
 use api::units::Percent;
 use hostd_state::Fault;
-use hostd_state::encryption::KeyOwner;
+use hostd_state::records::encryption::KeyOwner;
 
 use super::{Leftover, MovePlan, target_id};
 use crate::Progress;

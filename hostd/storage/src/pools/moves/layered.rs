@@ -156,7 +156,7 @@ pub(super) fn copy_with_base(
 mod tests {
     use std::fs;
 
-    use hostd_state::encryption::alternate_id;
+    use hostd_state::records::encryption::alternate_id;
     use tokio::sync::watch;
     use vmm::crypt::Key;
 

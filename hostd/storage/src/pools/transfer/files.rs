@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use api::ids::{ImageId, VmId};
-use api::units::Millis;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::io::Errno;
 use vmm::disk::qcow2::{self, Below, Format};
@@ -18,7 +17,7 @@ use crate::Overlay;
 use crate::convert::write_sparse;
 use crate::error::{StorageError, at};
 use crate::file::unfinished::{new_file, publish, unfinished};
-use crate::file::{FileVolumes, remove_unused, sync_folder};
+use crate::file::{FileVolumes, remove_unused};
 use crate::vm_state::presence_maps;
 
 /// The most data that is read at once.
@@ -310,20 +309,6 @@ impl FileVolumes {
         })
     }
 
-    /// Renames a VM's UEFI variables, TPM state and key label so that nothing removes them.
-    pub(crate) fn set_firmware_aside(&self, vm: VmId) -> Result<(), StorageError> {
-        let (folder, now) = (self.firmware.folder(), Millis::now().0);
-        for kind in ["vars", "secure", "tpm", "key"] {
-            let path = folder.join(format!("{vm}.{kind}"));
-            let aside = folder.join(format!("replaced-{now}-{vm}.{kind}"));
-            if path.try_exists().map_err(at("inspect", &path))? {
-                fs::rename(&path, &aside).map_err(at("rename", &path))?;
-                tracing::warn!(%vm, file = %aside.display(), "kept an earlier state of a VM");
-            }
-        }
-        sync_folder(folder)
-    }
-
     /// Removes everything but volumes that this pool holds of a VM, unless a process uses it. Goes
     /// by name, so that the files of snapshots that were deleted in the meantime are included.
     pub(crate) fn remove_vm_files(&self, vm: VmId) -> Result<(), StorageError> {
@@ -344,17 +329,6 @@ impl FileVolumes {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn state_that_is_set_aside_outlives_the_files_of_its_vm() {
-        let data = tempfile::tempdir().unwrap();
-        let (files, vm) = (FileVolumes::open_pool(data.path()).unwrap(), VmId::mint());
-        fs::write(files.firmware.path(vm, true), "original").unwrap();
-        files.set_firmware_aside(vm).unwrap();
-        files.remove_vm_files(vm).unwrap();
-        let mut left = fs::read_dir(files.firmware.folder()).unwrap();
-        assert!(left.any(|it| fs::read(it.unwrap().path()).is_ok_and(|it| it == b"original")));
-    }
 
     #[test]
     fn a_long_copy_is_synced_before_its_end() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::access::Action;
 use api::projects::ObjectKind;
 use api::users::Role;
-use hostd_state::access::{Resource, Rights};
+use hostd_state::rules::access::{Resource, Rights};
 
 use super::super::raw::Raw;
 use super::{body, cluster, grant, in_project, member, vm};

@@ -88,6 +88,7 @@ async fn the_task_of_a_run_belongs_to_the_cluster() {
     let audit = admin.audit_list(None).await.unwrap().items;
     assert_eq!(audit[0].object, "dr: web (planned)");
     let task = admin.task_get(run.task, None).await.unwrap();
+    assert_eq!(task.kind, api::tasks::TaskKind::RecoveryRun);
     assert_ne!(task.title, Some(task.kind.title()));
     assert_eq!(code(admin.site_delete("dr").await), ErrorCode::InUse);
 

@@ -2,7 +2,7 @@
 
 use api::ids::BackupId;
 use hostd::on_demand::Difference;
-use hostd_state::volumes::refresh::{BackupDisk, RefreshId};
+use hostd_state::records::volumes::on_demand::{BackupDisk, RefreshId};
 
 use super::*;
 
@@ -96,8 +96,6 @@ impl Standby {
         let [old, new] = [old, new.unwrap()].map(|it| serde_json::to_string(&it).unwrap());
         agreed.edit(&old, &new);
         // Any command advances the revision and wakes the daemon.
-        let level = hostd_state::level::LEVEL;
-        agreed.apply(Command::LevelRaise { level });
     }
 
     /// Waits until the volume equals a point. Returns the MiB that were fetched from it.

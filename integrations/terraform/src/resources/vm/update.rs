@@ -131,12 +131,6 @@ fn advise(error: Error, is_restart_forbidden: bool) -> Error {
     if is_restart_forbidden && (has_failed_live || code == Some(ErrorCode::WrongPhase)) {
         return error.advise(ALLOW_RESTART);
     }
-    if code == Some(ErrorCode::NotFound) {
-        // An older host gives this answer for the call itself.
-        let detail = error.detail();
-        let advice = format!("{detail}\n\nThis provider needs version 0.4.0 on every host.");
-        return error.advise(advice);
-    }
     error
 }
 

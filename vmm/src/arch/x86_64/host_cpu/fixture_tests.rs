@@ -46,7 +46,7 @@ fn models(cluster: CpuModel) -> [(&'static str, CpuModel); 5] {
 fn boot(host: &HostCpu, model: &CpuModel, is_nested: bool) -> Option<CpuId> {
     let nested = CpuModel::Nested(Box::new(model.clone()));
     let model = if is_nested { &nested } else { model };
-    let mut guest = host.guest_cpuid(model).ok()?;
+    let mut guest = host.guest_cpuid(model, MachineType::Q35Lqx4).ok()?;
     cpu_dependencies::hide_incomplete(&mut guest);
     let mut guest = host.filtered(guest);
     if is_nested {
@@ -120,7 +120,7 @@ fn released_machine_types_keep_their_features() {
     let host = &hosts()["ice-lake"];
     let shown = |model, word| {
         let nested = CpuModel::Nested(Box::new(model));
-        let guest = host.guest_cpuid_on(&nested, MachineType::Q35Lqx3);
+        let guest = host.guest_cpuid(&nested, MachineType::Q35Lqx3);
         value(&guest.unwrap(), word)
     };
     assert_eq!(shown(CpuModel::V4, XSAVE), 0b111);

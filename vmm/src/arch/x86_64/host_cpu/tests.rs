@@ -94,7 +94,7 @@ fn all() -> [HostCpu; 5] {
 }
 
 fn booted(host: &HostCpu, model: &CpuModel) -> CpuId {
-    host.filtered(host.guest_cpuid(model).unwrap())
+    host.filtered(host.guest_cpuid(model, MachineType::Q35Lqx4).unwrap())
 }
 
 fn limited(physical_bits: u8, arch_capabilities: u64) -> CpuModel {
@@ -118,7 +118,9 @@ fn edit(table: &mut CpuId, function: u32) -> &mut kvm_cpuid_entry2 {
 #[test]
 fn six_vcpus_are_cores_of_one_socket() {
     for host in all() {
-        let mut table = host.guest_cpuid(&CpuModel::V3).unwrap();
+        let mut table = host
+            .guest_cpuid(&CpuModel::V3, MachineType::Q35Lqx4)
+            .unwrap();
         cpuid::filter(
             &mut table,
             VcpuIdentity {

@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering;
 use vm_memory::GuestAddress;
 
 use super::{BalloonCounters, BalloonHandle, F_REPORTING, F_STATISTICS, PAGE_BYTES, QUEUE_SIZES};
-use crate::devices::virtio::chain::{self, BrokenQueue, Segment, Segments};
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::segments::{Segment, Segments};
+use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::virtio::chain::{self, BrokenQueue};
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::{Outcome, Queues, Request};
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 use crate::memory::holds::Holds;
 use crate::memory::{self, GuestMemory};

@@ -4,23 +4,23 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::metrics::BlockCounters;
 use super::protocol::Protocol;
-use super::request::{Blk, Limits, SECTOR, SERIAL_LEN};
-use super::resize::{Resizer, Size};
+use super::request::Blk;
 use super::scsi::{self, Scsi};
 use super::team::{Member, Team};
 use super::worker::{BlockWorker, SEGMENTS_MAX};
 use crate::config::DiskIdentity;
 use crate::config::RateLimits;
-use crate::devices::common::disk_limits::RANGE_SECTORS_MAX;
+use crate::devices::common::disk_limits::{Limits, RANGE_SECTORS_MAX, SECTOR, SERIAL_LEN};
+use crate::devices::common::disk_metrics::BlockCounters;
 use crate::devices::common::refusals::RefusalLog;
+use crate::devices::common::resize::{Resizer, Size};
+use crate::devices::common::throttle::LimitSetter;
 use crate::devices::scsi::commands::Unit;
 use crate::devices::virtio::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use crate::devices::virtio::event_loop;
-use crate::devices::virtio::throttle::LimitSetter;
 use crate::devices::virtio::worker::{Worker, stop_all};
 use crate::disk::{Access, Blocks, DiskBackend};
 use crate::metrics::Counter;
@@ -101,13 +101,8 @@ impl Block {
         Self::speaking(protocol, shown, config, lanes)
     }
 
-    /// The same as the only disk of a SCSI host.
-    pub fn scsi(config: &BlockConfig, backend: Box<dyn DiskBackend>) -> io::Result<Self> {
-        Self::scsi_with_lanes(config, &DiskIdentity::default(), vec![backend])
-    }
-
-    /// Like [`Self::with_lanes`], behind a SCSI host.
-    pub(crate) fn scsi_with_lanes(
+    /// An idle disk behind its own SCSI host, with a worker thread for each lane.
+    pub fn scsi(
         config: &BlockConfig,
         identity: &DiskIdentity,
         lanes: Vec<Box<dyn DiskBackend>>,

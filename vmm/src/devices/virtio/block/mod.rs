@@ -22,6 +22,4 @@ mod limit_tests;
 #[cfg(test)]
 mod resize_tests;
 
-pub use crate::devices::common::{disk_metrics as metrics, resize};
 pub use device::{Block, BlockConfig};
-pub use resize::{ResizeError, Resizer};

@@ -1,6 +1,6 @@
 //! How a driver speaks to a disk: all that a block device and a SCSI host do not have in common.
 
-use super::request::Limits;
+use crate::devices::common::disk_limits::Limits;
 use crate::devices::virtio::chain::{BrokenQueue, Buffers};
 use crate::devices::virtio::device::{ActiveQueue, VirtioInterrupt};
 use crate::disk::DiskOp;

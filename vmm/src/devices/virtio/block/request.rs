@@ -9,7 +9,7 @@
 use vm_memory::{Bytes, GuestAddress};
 
 use super::protocol::{Protocol, Work};
-pub use crate::devices::common::disk_limits::{Limits, SECTOR, SERIAL_LEN};
+use crate::devices::common::disk_limits::{Limits, SECTOR, SERIAL_LEN};
 use crate::devices::virtio::chain::{BrokenQueue, Buffers};
 use crate::devices::virtio::device::VirtioInterrupt;
 use crate::disk::transfer::Ended;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::device::{Block, BlockConfig};
-use super::resize::{ResizeError, Resizer};
 use super::tests::{FLUSH, HEADER, IN, STATUS, until};
 use crate::config::RateLimits;
+use crate::devices::common::resize::{ResizeError, Resizer};
 use crate::devices::virtio::device::{VirtioDevice, VirtioInterrupt, feature};
 use crate::devices::virtio::harness::{DriverRing, NEXT, WRITE, activation, counter, memory};
 use crate::disk::qcow2::Format;

@@ -3,12 +3,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::metrics::BlockCounters;
 use super::protocol::Protocol;
-use super::request::{Blk, Limits};
-use super::resize::Size;
+use super::request::Blk;
 use super::worker::BlockWorker;
 use crate::config::RateLimits;
+use crate::devices::common::disk_limits::Limits;
+use crate::devices::common::disk_metrics::BlockCounters;
+use crate::devices::common::resize::Size;
 use virtio_queue::QueueT;
 
 use crate::devices::virtio::chain::BrokenQueue;

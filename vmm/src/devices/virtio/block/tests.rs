@@ -513,9 +513,9 @@ fn several_threads_share_a_limit_follow_growth_and_stop_together() {
         config.limits.operations_per_second,
         config.limits.operations_burst,
     ) = (Some(200), Some(1));
-    let vm = crate::standstill::Standstill::new(None).unwrap();
+    let vm = crate::pause::PauseConditions::new(None).unwrap();
     let volume = file.reopen().unwrap().into();
-    let made = crate::devices::virtio::block_with_threads(&config, volume, vec![], &vm, 2);
+    let made = crate::devices::virtio::block(&config, volume, vec![], &vm, 2);
     let (mut disk, controls) = made.unwrap();
     file.as_file().set_len(3 * 4096).unwrap();
     let resizer = controls.resizer.unwrap();

@@ -13,19 +13,20 @@ use std::time::Duration;
 
 use virtio_queue::QueueT;
 
-use super::metrics::BlockCounters;
 use super::protocol::{Protocol, Work};
-use super::request::Limits;
-use super::resize::Size;
 use super::team::Member;
+use crate::devices::common::disk_limits::Limits;
+use crate::devices::common::disk_metrics::BlockCounters;
+use crate::devices::common::fault::FaultLog;
 use crate::devices::common::polling::POLLED_DEPTH_MAX;
-use crate::devices::virtio::chain::{self, BrokenQueue, Buffers, CHAIN_MAX, Gathered, Segment};
+use crate::devices::common::resize::Size;
+use crate::devices::common::segments::Segment;
+use crate::devices::common::throttle::Throttle;
+use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::virtio::chain::{self, BrokenQueue, Buffers, CHAIN_MAX, Gathered};
 use crate::devices::virtio::device::{ActiveQueue, VirtioInterrupt};
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::Queues;
-use crate::devices::virtio::throttle::Throttle;
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 use crate::dirty;
 use crate::disk::transfer::{Ended, Transfer};

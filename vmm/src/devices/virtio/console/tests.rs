@@ -371,7 +371,7 @@ fn the_longest_write_of_vioserial_reaches_the_client() {
 #[test]
 fn the_queues_have_128_entries_from_the_fourth_machine_type_on() {
     for (machine, size) in [(MachineType::Q35Lqx3, 64), (MachineType::Q35Lqx4, 128)] {
-        let (device, _) = crate::devices::virtio::console_for(Vec::new(), machine).unwrap();
+        let (device, _) = crate::devices::virtio::console(Vec::new(), machine).unwrap();
         assert_eq!(device.queue_sizes(), [size; 4]);
     }
 }

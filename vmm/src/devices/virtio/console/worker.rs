@@ -9,11 +9,11 @@ use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 
 use super::{ConsoleCounters, Gate, PORT_NAME_MAX, ToTell};
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::devices::virtio::chain::BrokenQueue;
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::{Outcome, Queues, Request};
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 
 const BATCH: usize = 256;

@@ -35,9 +35,9 @@ use super::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use super::event_loop;
-use super::fault::FaultLog;
 use super::worker::Worker;
 use crate::alarm::Alarm;
+use crate::devices::common::fault::FaultLog;
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;
 use crate::save::bytes;

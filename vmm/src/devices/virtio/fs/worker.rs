@@ -8,10 +8,10 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::backend::{Backend, BackendError};
 use super::{FsCounters, FsHost, refusal};
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::Queues;
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 use crate::report::chain;
 

@@ -12,7 +12,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::devices::virtio::chain::Segments;
+use crate::devices::common::segments::Segments;
 use crate::devices::vnc::picture::{Mode, PIXELS_MAX, POINTER_SIDE, Picture, Pointer, SIDE_MIN};
 use crate::dirty::pages::{PAGE, PageSet};
 use crate::memory::GuestMemory;

@@ -26,8 +26,8 @@ use super::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use super::event_loop;
-use super::fault::FaultLog;
 use super::worker::Worker;
+use crate::devices::common::fault::FaultLog;
 use crate::devices::vnc::picture::Picture;
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;

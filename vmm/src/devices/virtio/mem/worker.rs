@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use super::MemHandle;
 use super::blocks::Blocks;
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::devices::virtio::chain::BrokenQueue;
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::Queues;
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 
 const BATCH: usize = 64;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use vm_memory::Bytes;
 
-use super::metrics::NetCounters;
+use crate::devices::common::net_metrics::NetCounters;
 use crate::devices::virtio::chain::BrokenQueue;
 use crate::devices::virtio::queues::{Outcome, Queues};
 use crate::net::NetBackend;

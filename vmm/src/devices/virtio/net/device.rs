@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use serde::{Deserialize, Serialize};
 
 use super::control::Pairs;
-use super::metrics::NetCounters;
 use super::worker::NetWorker;
 use crate::config::{MachineType, is_default};
-pub use crate::devices::common::NetConfig;
+use crate::devices::common::NetConfig;
+use crate::devices::common::net_metrics::NetCounters;
+use crate::devices::common::throttle::LimitSetter;
 use crate::devices::virtio::device::{
     ActivateError, Activation, ActiveQueue, DeviceKind, VirtioDevice, feature, read_config_bytes,
 };
 use crate::devices::virtio::event_loop;
-use crate::devices::virtio::throttle::LimitSetter;
 use crate::devices::virtio::worker::{Worker, stop_all};
 use crate::metrics::Counter;
 use crate::net::link::Link;

@@ -17,5 +17,4 @@ pub(crate) mod stepping;
 #[cfg(test)]
 mod tests;
 
-pub use crate::devices::common::net_metrics as metrics;
-pub use device::{Net, NetConfig};
+pub use device::Net;

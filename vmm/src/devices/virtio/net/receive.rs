@@ -6,10 +6,10 @@
 use virtio_queue::QueueT;
 use vm_memory::Bytes;
 
-use super::metrics::NetCounters;
+use crate::devices::common::net_metrics::NetCounters;
+use crate::devices::common::throttle::Throttle;
 use crate::devices::virtio::chain::{self, BrokenQueue, Buffers, CHAIN_MAX};
 use crate::devices::virtio::device::ActiveQueue;
-use crate::devices::virtio::throttle::Throttle;
 use crate::memory::GuestMemory;
 use crate::net::{FRAME_MAX, HEADER_LEN, NetBackend};
 

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::control::Pairs;
 use super::device::MERGEABLE;
-use super::metrics::NetCounters;
 use super::worker::NetWorker;
 use crate::config::RateLimits;
+use crate::devices::common::net_metrics::NetCounters;
+use crate::devices::common::throttle::Throttle;
 use crate::devices::virtio::harness::{DriverRing, Stepper};
-use crate::devices::virtio::throttle::Throttle;
 use crate::devices::virtio::worker::ServeError;
 use crate::metrics::Counter;
 use crate::net::fake::FakeNet;

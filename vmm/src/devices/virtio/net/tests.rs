@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::device::{MERGEABLE, Net, NetConfig};
+use super::device::{MERGEABLE, Net};
 use super::stepping::Stepped;
 use crate::config::{MachineType, RateLimits};
+use crate::devices::common::NetConfig;
 use crate::devices::virtio::device::{ActivateError, VirtioDevice, feature};
 use crate::devices::virtio::harness::{DriverRing, NEXT, WRITE, activation, counter, memory};
 use crate::net::fake::FakeNet;

@@ -2,10 +2,10 @@
 
 #![allow(unsafe_code)] // UNSAFETY: a backend is given addresses in guest memory; see `NetBackend::send`.
 
-use super::metrics::NetCounters;
+use crate::devices::common::net_metrics::NetCounters;
+use crate::devices::common::throttle::Throttle;
 use crate::devices::virtio::chain::{self, BrokenQueue, Buffers, CHAIN_MAX, Gathered};
 use crate::devices::virtio::device::ActiveQueue;
-use crate::devices::virtio::throttle::Throttle;
 use crate::disk::IoVec;
 use crate::memory::GuestMemory;
 use crate::net::{FRAME_MAX, HEADER_LEN, NetBackend};

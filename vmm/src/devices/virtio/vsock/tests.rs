@@ -389,7 +389,7 @@ fn the_device_serves_on_its_own_thread_and_lets_go_of_clients_when_it_stops() {
 
 #[test]
 fn the_windows_drivers_eight_event_buffers_fit_from_q35_lqx_4_on() {
-    let device = |machine| crate::devices::virtio::vsock_for(listener().1.into(), machine).unwrap();
+    let device = |machine| crate::devices::virtio::vsock(listener().1.into(), machine).unwrap();
     assert_eq!(device(MachineType::Q35Lqx3).queue_sizes(), [128, 128, 4]);
     let mut device = device(MachineType::Q35Lqx4);
     assert_eq!(device.queue_sizes(), [128, 128, 8]);

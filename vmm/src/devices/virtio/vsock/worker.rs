@@ -13,11 +13,11 @@ use zerocopy::{FromZeros, IntoBytes};
 use super::VsockCounters;
 use super::connection::Connection;
 use super::packet::{BadPacket, GUEST, HEADER_BYTES, HOST, Header, STREAM, op};
-use crate::devices::virtio::chain::Segments;
+use crate::devices::common::fault::FaultLog;
+use crate::devices::common::segments::Segments;
+use crate::devices::common::wait::{Trigger, Waiter};
 use crate::devices::virtio::event_loop::{Next, QueueHandler, WAKE};
-use crate::devices::virtio::fault::FaultLog;
 use crate::devices::virtio::queues::{Outcome, Queues, Request};
-use crate::devices::virtio::wait::{Trigger, Waiter};
 use crate::devices::virtio::worker::ServeError;
 use crate::memory::GuestMemory;
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use api::ids::{HostId, TaskId, VmId};
-use hostd_state::vms::migration::{Duty, MigrationReport};
+use hostd_state::rules::vms::migration::Duty;
+use hostd_state::transitions::vms::migration::MigrationReport;
 use hostd_state::{Command, Fault, State};
 use uuid::Uuid;
 

@@ -132,19 +132,11 @@ fn add(step: &mut Step<'_>, id: VolumeId, attachment: &Attachment) -> Result<Tas
             problem.next.clone(),
         ));
     }
-    let change = VmChange::AddDisk(
-        DiskSpec {
-            volume: Ref::Id(id.0),
-            read_only: true,
-            limits: Default::default(),
-            bus: attachment.bus,
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
-        }
-        .into(),
-    );
+    let change = VmChange::AddDisk(DiskSpec {
+        read_only: true,
+        bus: attachment.bus,
+        ..DiskSpec::new(Ref::Id(id.0))
+    });
     let (vm, task) = (attachment.vm, step.derived_task(attachment.vm));
     let project = step.state.volumes.project(id.0);
     let added = match step.state.vm(vm).is_some() && step.state.vms.project(vm.0) == project {

@@ -8,11 +8,11 @@
 //! The leader supplies the IDs and the time. Everything else follows from the state.
 
 use api::backup_schedules::BOOT_TEST_SECONDS_DEFAULT;
-use api::backups::{BackupBootTest, VmRestoreRequest};
+use api::backups::{BackupBootTest, VmRestore};
 use api::failover::{OnHang, OnHostLoss};
 use api::ids::{BackupId, HostId, VmId};
 use api::tasks::TaskPhase;
-use api::vms::{OnCrash, OnPanic, VmPatch, VmPhase, VmUpdate};
+use api::vms::{OnCrash, OnPanic, VmPhase, VmUpdate};
 use serde::{Deserialize, Serialize};
 
 use super::disks;
@@ -111,9 +111,12 @@ fn restore(
 ) -> Result<(), Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
     let instance_id = stored.contents.instance_id.clone();
-    let mut request = VmRestoreRequest::default();
-    request.name = Some(free_name(&backup.vm_name, "boot-test", &step.state.vms));
-    (request.instant, request.settings) = (true, test_policies());
+    let mut request = VmRestore {
+        name: Some(free_name(&backup.vm_name, "boot-test", &step.state.vms)),
+        instant: true,
+        settings: test_policies(),
+        ..VmRestore::default()
+    };
     request.settings.nics = Some(Vec::new());
     request.settings.notes = Some(format!(
         "Boot test of backup {}. This VM is deleted when the test ends.",
@@ -130,8 +133,8 @@ fn restore(
 
 /// No schedule selects the VM, nothing restarts it or competes with the original, and it can
 /// be deleted.
-pub(super) fn test_policies() -> VmPatch {
-    let mut policies = VmPatch::from(VmUpdate {
+pub(super) fn test_policies() -> VmUpdate {
+    let mut policies = VmUpdate {
         tags: Some(Vec::new()),
         affinity: Some(Default::default()),
         autostart: Some(false),
@@ -140,7 +143,7 @@ pub(super) fn test_policies() -> VmPatch {
         on_hang: Some(OnHang::Stay),
         on_host_loss: Some(OnHostLoss::Stay),
         ..VmUpdate::default()
-    });
+    };
     policies.deletion_protection = Some(false);
     policies
 }

@@ -24,10 +24,10 @@ mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::backups::VmRestoreRequest;
+use api::backups::VmRestore;
 use api::ids::{BackupId, HostId, PoolId, TaskId, VmId, VolumeId};
 use api::names::Ref;
-use api::vms::{VmDefinition, VmPhase};
+use api::vms::{VmCreate, VmPhase};
 use api::volumes::{VolumeCreate, VolumePhase};
 use serde::{Deserialize, Serialize};
 
@@ -66,7 +66,7 @@ pub(super) fn request(
     id: BackupId,
     ids: &RestoreIds,
     near: HostId,
-    request: &VmRestoreRequest,
+    request: &VmRestore,
     groups: &BTreeMap<String, Ref>,
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
@@ -117,8 +117,8 @@ fn begin(
     id: BackupId,
     ids: &RestoreIds,
     near: HostId,
-    request: &VmRestoreRequest,
-    (contents, mut config): (Contents, VmDefinition),
+    request: &VmRestore,
+    (contents, mut config): (Contents, VmCreate),
     are_same_disks: bool,
 ) -> Result<Outcome, Refused> {
     let target = catalog::readable(step.state, id)?.0.target;
@@ -208,8 +208,8 @@ fn create_vm(
     step: &mut Step<'_>,
     ids: &RestoreIds,
     near: HostId,
-    request: &VmRestoreRequest,
-    (contents, config): (&Contents, &VmDefinition),
+    request: &VmRestore,
+    (contents, config): (&Contents, &VmCreate),
 ) -> Result<(VmRecord, Needs), Refused> {
     let state = &*step.state;
     Step::fresh(&state.vms, "VM", ids.vm.0, &config.name)?;
@@ -257,7 +257,7 @@ fn create_volumes(
     vm: &VmRecord,
     contents: &Contents,
     pools: &[Option<PoolId>],
-    request: &VmRestoreRequest,
+    request: &VmRestore,
     ids: &RestoreIds,
     are_same_disks: bool,
 ) -> Result<Vec<VolumeId>, Refused> {

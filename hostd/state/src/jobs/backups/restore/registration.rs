@@ -3,12 +3,12 @@
 //! The definition supplies settings and names. The sizes, keys and current layers of the disks, and
 //! the place of the UEFI variables and TPM state, are those that the hosts have found.
 
-use api::backups::{VmBackupDisk, VmRestoreRequest};
+use api::backups::{VmBackupDisk, VmRestore};
 use api::ids::{HostId, PoolId, ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
-use api::stored_vms::VmRegisterRequest;
-use api::vms::VmDefinition;
+use api::stored_vms::VmRegister;
+use api::vms::VmCreate;
 use serde::{Deserialize, Serialize};
 
 use super::settings;
@@ -45,7 +45,7 @@ pub struct Registration {
     #[cfg_attr(test, schema(value_type = Object))]
     pub definition: Definition,
     /// The request.
-    pub request: VmRegisterRequest,
+    pub request: VmRegister,
     /// Random addresses, for NICs that the request adds.
     pub macs: Vec<String>,
 }
@@ -165,7 +165,7 @@ impl Registration {
     }
 
     /// The settings of a restore that keeps the VM's identity, and what they omit.
-    fn settings(&self, step: &Step<'_>) -> Result<(VmDefinition, Vec<String>), Refused> {
+    fn settings(&self, step: &Step<'_>) -> Result<(VmCreate, Vec<String>), Refused> {
         let (state, mut contents) = (&*step.state, self.definition.contents.clone());
         // One set of mappings serves many VMs, so each uses only the entries that it needs.
         let (networks, groups) = (
@@ -181,10 +181,13 @@ impl Registration {
             key.parse()
                 .is_ok_and(|it: Name| contents.security_groups().contains(&it))
         });
-        let mut restore = VmRestoreRequest::default();
-        restore.name = (self.request.name.clone()).or(Some(contents.config.name.clone()));
-        (restore.networks, restore.keep_identity) = (networks.clone(), true);
-        restore.settings = self.request.settings.clone();
+        let restore = VmRestore {
+            name: (self.request.name.clone()).or(Some(contents.config.name.clone())),
+            networks: networks.clone(),
+            keep_identity: true,
+            settings: self.request.settings.clone(),
+            ..VmRestore::default()
+        };
         let mut warnings = state.restore_warnings(step.project, &contents);
         contents.config = references::resolve(state, step.project, &contents, networks, groups)?;
         let is_missing = |it: &&Ref| state.network_ref(it).is_none();
@@ -319,7 +322,7 @@ impl Registration {
     fn create(
         &self,
         step: &mut Step<'_>,
-        config: &VmDefinition,
+        config: &VmCreate,
         warnings: &mut Vec<String>,
     ) -> Result<VmRecord, Refused> {
         let (stored, mut config) = (&self.definition, config.clone());

@@ -1,9 +1,9 @@
 //! Turns the untrusted settings in a backup into those of a VM in this cluster.
 
-use api::backups::VmRestoreRequest;
+use api::backups::VmRestore;
 use api::ids::{NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
-use api::vms::{VmDefinition, VmSetting};
+use api::vms::{VmCreate, VmSetting};
 
 use crate::records::access::Restrictions;
 use crate::records::backups::Contents;
@@ -17,8 +17,8 @@ pub(super) fn for_request(
     state: &State,
     contents: &Contents,
     renamed: &[(Name, NetworkId)],
-    request: &VmRestoreRequest,
-) -> Result<VmDefinition, Refused> {
+    request: &VmRestore,
+) -> Result<VmCreate, Refused> {
     check_request(request)?;
     let mut config = contents.config.clone();
     // A forged backup must not reach devices, volumes or other VMs of this cluster.
@@ -44,7 +44,7 @@ pub(super) fn for_request(
     config::overridden(&config, &request.settings)
 }
 
-fn check_request(request: &VmRestoreRequest) -> Result<(), Refused> {
+fn check_request(request: &VmRestore) -> Result<(), Refused> {
     const HARDWARE: &str = "memory vcpus cpu nested_virtualization boot nics cdroms";
     let settings = &request.settings;
     let is_hardware = |name: &String| HARDWARE.split(' ').any(|it| it == name);
@@ -72,7 +72,7 @@ fn check_request(request: &VmRestoreRequest) -> Result<(), Refused> {
     Err(Refused::invalid(problem, "change the request"))
 }
 
-fn forget_identity(config: &mut VmDefinition) {
+fn forget_identity(config: &mut VmCreate) {
     config.uuid = None;
     config.serial.clear();
     for nic in &mut config.nics {
@@ -89,9 +89,9 @@ fn forget_identity(config: &mut VmDefinition) {
 
 fn map_networks(
     state: &State,
-    config: &mut VmDefinition,
+    config: &mut VmCreate,
     renamed: &[(Name, NetworkId)],
-    request: &VmRestoreRequest,
+    request: &VmRestore,
 ) -> Result<(), Refused> {
     let names = |source: &str, network: &Ref| source.parse().as_ref() == Ok(network);
     for source in request.networks.keys() {
@@ -124,7 +124,7 @@ fn map_networks(
 }
 
 /// Refuses a missing security group with a hint at the mapping.
-pub(super) fn check_groups(state: &State, config: &VmDefinition) -> Result<(), Refused> {
+pub(super) fn check_groups(state: &State, config: &VmCreate) -> Result<(), Refused> {
     let settings = config.nics.iter().flat_map(|it| &it.security);
     let mut groups = settings.flat_map(|it| &it.groups);
     match groups.find(|it| state.security_groups().find(it).is_none()) {
@@ -142,8 +142,8 @@ pub(super) fn reconnect(
     state: &State,
     (vm, project, caller): (VmId, ProjectId, Restrictions),
     contents: &Contents,
-    request: &VmRestoreRequest,
-    config: &mut VmDefinition,
+    request: &VmRestore,
+    config: &mut VmCreate,
 ) -> Vec<String> {
     let (mut omitted, own) = (Vec::new(), &request.settings);
     let Some(references) = &contents.references else {

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use api::backups::VmRestoreRequest;
+use api::backups::VmRestore;
 use api::ids::{BackupId, HostId, PoolId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::pools::PoolFeature;
 use api::units::Mib;
-use api::vms::{NicDefinition, VmDefinition, VmPatch};
+use api::vms::{NicSpec, VmCreate, VmUpdate};
 use api::volumes::{VolumeCreate, VolumePhase};
 
 use super::{boot_tests, disks, lineage, settings};
@@ -205,12 +205,12 @@ pub(crate) fn connect(
     step: &mut Step<'_>,
     id: VmId,
     point: BackupId,
-    mapped: &VmDefinition,
+    mapped: &VmCreate,
     source: Source,
 ) -> Result<VmRecord, Refused> {
     let old = life::get(step, id)?;
     let contents = mapped_contents(step.state, point, mapped)?;
-    let request = as_vm(old.name.clone(), VmPatch::default());
+    let request = as_vm(old.name.clone(), VmUpdate::default());
     let mut config = settings::for_request(step.state, &contents, &[], &request)?;
     config.disks = contents::settings(&old).disks;
     source.keep_nic_settings(&mut config, &old);
@@ -235,7 +235,7 @@ pub(crate) fn connect(
 /// Queues an instant restore of a point as a test VM that is named after `standby`.
 pub(crate) fn copy(
     step: &mut Step<'_>,
-    (point, config): (BackupId, &VmDefinition),
+    (point, config): (BackupId, &VmCreate),
     ids: &RestoreIds,
     standby: &Name,
     pools: &[Option<PoolId>],
@@ -264,20 +264,16 @@ pub(crate) fn copy(
     super::begin(step, point, ids, near, &request, (contents, config), false).map(drop)
 }
 
-fn as_vm(name: Name, settings: VmPatch) -> VmRestoreRequest {
-    let mut request = VmRestoreRequest::default();
+fn as_vm(name: Name, settings: VmUpdate) -> VmRestore {
+    let mut request = VmRestore::default();
     (request.name, request.settings) = (Some(name), settings);
     (request.keep_identity, request.instant) = (true, true);
     request
 }
 
 /// A point's contents with the settings that a recovery plan has mapped.
-fn mapped_contents(
-    state: &State,
-    point: BackupId,
-    config: &VmDefinition,
-) -> Result<Contents, Refused> {
-    let addresses = |config: &VmDefinition| {
+fn mapped_contents(state: &State, point: BackupId, config: &VmCreate) -> Result<Contents, Refused> {
+    let addresses = |config: &VmCreate| {
         let seed = config.cloud_init.as_ref()?;
         let mut interfaces = seed.interfaces.clone();
         interfaces.resize_with(config.nics.len(), Default::default);
@@ -294,14 +290,14 @@ fn mapped_contents(
 
 /// A point's settings with the standby's own NICs and addresses, if it has any, and without the
 /// settings that would affect other VMs.
-fn standby_settings(state: &State, vm: VmId, contents: &Contents) -> Result<VmDefinition, Refused> {
+fn standby_settings(state: &State, vm: VmId, contents: &Contents) -> Result<VmCreate, Refused> {
     let (own, name) = (state.vm(vm).map(contents::settings), &contents.config.name);
     let name = match &own {
         Some(own) => own.name.clone(),
         None if state.vms.named(name).is_none() => name.clone(),
         None => free_name(name, "standby", &state.vms),
     };
-    let nics: Vec<NicDefinition> = own.iter().flat_map(|it| &it.nics).cloned().collect();
+    let nics: Vec<NicSpec> = own.iter().flat_map(|it| &it.nics).cloned().collect();
     let mut overrides = boot_tests::test_policies();
     overrides.nics = Some(nics);
     let mut config = settings::for_request(state, contents, &[], &as_vm(name, overrides))?;
@@ -328,7 +324,7 @@ fn place(
     step: &Step<'_>,
     id: VmId,
     contents: &Contents,
-    config: &VmDefinition,
+    config: &VmCreate,
     pools: &[Option<PoolId>],
 ) -> Result<VmRecord, Refused> {
     let state = &*step.state;

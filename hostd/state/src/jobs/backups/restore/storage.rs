@@ -1,6 +1,6 @@
 //! Chooses the pools of a restored VM's volumes.
 
-use api::backups::VmRestoreRequest;
+use api::backups::VmRestore;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{Allocation, PoolPhase};
 use api::volumes::VolumePhase;
@@ -18,7 +18,7 @@ pub(super) fn in_place(
     vm: &VmRecord,
     contents: &Contents,
     replaces: &[Option<VolumeId>],
-    request: &VmRestoreRequest,
+    request: &VmRestore,
 ) -> Vec<Option<PoolId>> {
     let first = vm.disks.first().map(|disk| disk.volume);
     let pool = |(index, replaced): (usize, &Option<VolumeId>)| {
@@ -42,7 +42,7 @@ pub(super) fn in_place(
 pub(super) fn for_new_vm(
     state: &State,
     contents: &Contents,
-    request: &VmRestoreRequest,
+    request: &VmRestore,
     chosen: Option<PoolId>,
 ) -> Needs {
     let follows = !request.local && state.has(Feature::BackupUpkeep);

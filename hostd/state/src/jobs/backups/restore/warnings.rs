@@ -1,6 +1,6 @@
 //! Lists how the result of a restore differs from its backup, and what it takes from the VM.
 
-use api::backups::VmRestoreRequest;
+use api::backups::VmRestore;
 use api::ids::{ProjectId, TaskId};
 use api::names::Ref;
 use api::projects::ObjectKind;
@@ -29,7 +29,7 @@ impl State {
     pub fn queued_restore_warnings(
         &self,
         task: TaskId,
-        request: &VmRestoreRequest,
+        request: &VmRestore,
         caller: Restrictions,
     ) -> Option<Vec<String>> {
         let plan = self.backup_job(task)?.restore()?;

@@ -293,7 +293,7 @@ fn first_point<'a>(
     Ok(Some(point))
 }
 
-/// Released clients reject unknown task kinds, so a run is a restore with its own title.
+/// Stores the run as a restore with its own title. `tasks::kind_of` tells the two apart.
 fn begin_task(
     step: &mut Step<'_>,
     plan: RecoveryPlanId,

@@ -8,7 +8,7 @@ use api::names::Ref;
 use api::networks::{NetworkCreate, NetworkKind, NetworkOptions};
 use api::recovery_plans::RecoveryPhase;
 use api::tasks::TaskPhase;
-use api::vms::VmDefinition;
+use api::vms::VmCreate;
 
 use super::{enter, failover, refuse};
 use crate::jobs::backups::restore::{boot_tests, disks};
@@ -133,7 +133,7 @@ fn create_network(
 }
 
 /// VMs on a host-local network reach each other only if they are on the same host.
-fn required_host(state: &State, run: &RunRecord, config: &VmDefinition) -> Option<HostId> {
+fn required_host(state: &State, run: &RunRecord, config: &VmCreate) -> Option<HostId> {
     let binds = |id: NetworkId| {
         connects(config, id) && state.network(id).is_some_and(|it| it.is_host_local())
     };
@@ -141,7 +141,7 @@ fn required_host(state: &State, run: &RunRecord, config: &VmDefinition) -> Optio
     neighbor.map(|vm| vm.host)
 }
 
-fn connects(config: &VmDefinition, network: NetworkId) -> bool {
+fn connects(config: &VmCreate, network: NetworkId) -> bool {
     config
         .nics
         .iter()
@@ -171,7 +171,7 @@ pub(super) fn check_failover(step: &Step<'_>, plan: &PlanRecord, run: &mut RunRe
 
 /// Takes the MAC addresses of `config` from test VMs that could not be deleted. Their guests are on
 /// isolated networks, and do not start again.
-pub(super) fn release_macs(step: &mut Step<'_>, plan: &PlanRecord, config: &VmDefinition) {
+pub(super) fn release_macs(step: &mut Step<'_>, plan: &PlanRecord, config: &VmCreate) {
     for mac in config.nics.iter().filter_map(|it| it.mac.as_deref()) {
         let (state, mac) = (&*step.state, mac.to_ascii_lowercase());
         let holder = (state.usage.macs.get(&mac)).filter(|id| state.is_recovery_test_vm(**id));

@@ -16,7 +16,6 @@ use crate::records::volumes::moves::MoveMark;
 use crate::records::{Fault, Feature, Outcome, PoolRecord, Refused, VolumeRecord};
 use crate::rules::conflicts::Operation;
 use crate::rules::vms::failover::HOSTS_MIN;
-use crate::rules::volumes;
 use crate::transitions::volumes::held;
 use crate::transitions::{Step, pools, survey};
 
@@ -48,20 +47,6 @@ pub struct RecoveredVolume {
     /// The label of its key, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyLabel>,
-}
-
-impl RecoveredVolume {
-    /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
-    /// `is_incomplete`, and that with a name.
-    pub fn fit_level(&mut self, level: u32) {
-        self.is_incomplete |= self
-            .moved_to
-            .take_if(|_| level < Feature::HeldVolumes.level())
-            .is_some();
-        if level < Feature::IncompleteMarks.level() && std::mem::take(&mut self.is_incomplete) {
-            self.name = volumes::name(self.volume);
-        }
-    }
 }
 
 pub(super) fn set_up(step: &mut Step<'_>, mut edited: Edited, key: u64, found: &[RecoveredVolume]) {

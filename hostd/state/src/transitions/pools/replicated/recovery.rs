@@ -23,8 +23,7 @@ use crate::records::pools::replicated::{
     CephKeys, Desired, DiskPhase, DiskRecord, Settings, Stage,
 };
 use crate::records::volumes::moves::MoveMark;
-use crate::records::{Feature, Gather, Outcome, PoolRecord, Refused, State, VolumeRecord};
-use crate::rules::volumes;
+use crate::records::{Gather, Outcome, PoolRecord, Refused, State, VolumeRecord};
 use crate::transitions::volumes::held;
 use crate::transitions::{Step, everywhere};
 
@@ -125,20 +124,6 @@ pub struct RecoveredVolume {
     /// The label of its key, if it is encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyLabel>,
-}
-
-impl RecoveredVolume {
-    /// Replaces the marks that a cluster of this level would refuse: `moved_to` with
-    /// `is_incomplete`, and that with a name.
-    pub fn fit_level(&mut self, level: u32) {
-        self.is_incomplete |= self
-            .moved_to
-            .take_if(|_| level < Feature::HeldVolumes.level())
-            .is_some();
-        if level < Feature::IncompleteMarks.level() && std::mem::take(&mut self.is_incomplete) {
-            self.name = volumes::name(self.id).parse().ok();
-        }
-    }
 }
 
 type Found<'a> = Vec<(HostId, &'a FoundDisk)>;

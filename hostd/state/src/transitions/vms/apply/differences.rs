@@ -6,7 +6,7 @@ use api::ErrorCode;
 use api::ids::{NetworkId, VolumeId};
 use api::names::Ref;
 use api::vms::{
-    Boot, CdromSpec, Disk, NIC_SETTINGS, Nic, NicChange, Setting, SettingChange, VmApplyRequest,
+    Boot, CdromSpec, Disk, NIC_SETTINGS, Nic, NicUpdate, Setting, SettingChange, VmApply,
     VmDifference, VmPciDevice, VmPhase,
 };
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ impl Differences {
     pub(super) fn find(
         state: &State,
         (before, after): (&VmRecord, &VmRecord),
-        desired: &VmApplyRequest,
+        desired: &VmApply,
         target: &Target,
     ) -> Result<Self, Refused> {
         let ports = before.hotplug_ports().into_iter();
@@ -280,7 +280,7 @@ impl Comparison<'_> {
                 if old.$name != new.$name {
                     let setting = Setting::of(NIC_SETTINGS, stringify!($name));
                     let update = |nic: &Nic| {
-                        let (mac, mut to) = (mac.clone(), NicChange::default());
+                        let (mac, mut to) = (mac.clone(), NicUpdate::default());
                         to.$name = nic.$name.clone().into();
                         VmChange::UpdateNic { mac, to }
                     };
@@ -304,7 +304,7 @@ impl Comparison<'_> {
     }
 
     /// Compares the settings that the request names, as the API shows them.
-    fn settings(&mut self, desired: &VmApplyRequest) -> serde_json::Result<()> {
+    fn settings(&mut self, desired: &VmApply) -> serde_json::Result<()> {
         let (old, new) = (self.shown(self.before)?, self.shown(self.after)?);
         let mut requested = fields(&desired.settings);
         requested.extend((desired.secure_boot).map(|on| ("secure_boot".to_owned(), on.into())));

@@ -14,7 +14,7 @@
 use api::ids::{TaskId, VmId};
 use api::tasks::{TaskKind, TaskPhase};
 use api::units::Millis;
-use api::vms::{VmPatch, VmPhase};
+use api::vms::{VmPhase, VmUpdate};
 use api::{ApiError, ErrorCode};
 
 use super::caller::if_allowed;
@@ -87,7 +87,7 @@ impl Job {
         if !self.live.hot_plugs.is_empty() {
             self.desired.arrange(step, id);
         }
-        if self.live.settings != VmPatch::default() {
+        if self.live.settings != VmUpdate::default() {
             spec::update(step, id, &self.live.settings, &[])?;
         }
         for (drive, medium) in &self.live.media {

@@ -13,7 +13,7 @@ mod target;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::tasks::TaskKind;
-use api::vms::{Vm, VmApplyRequest, VmDifference, VmIntent, VmPhase};
+use api::vms::{Vm, VmApply, VmDifference, VmIntent, VmPhase};
 use serde::{Deserialize, Serialize};
 
 use self::differences::Differences;
@@ -34,7 +34,7 @@ pub struct Request {
     /// The task to create if anything changes.
     pub task: TaskId,
     /// The desired configuration.
-    pub spec: VmApplyRequest,
+    pub spec: VmApply,
     /// A random unicast MAC address for each desired NIC, in order.
     pub macs: Vec<String>,
 }

@@ -5,8 +5,8 @@ use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Ref;
 use api::security_groups::NicSecuritySpec;
 use api::vms::{
-    Boot, BootDevice, BootSpec, DiskBus, DiskDefinition, DiskPatch, DiskSpec, Nic, NicDefinition,
-    NicPatch, NicSpec, VmApplyRequest, VmNextStart,
+    Boot, BootDevice, BootSpec, DesiredDisk, DesiredNic, DiskBus, DiskSpec, Nic, NicSpec, VmApply,
+    VmNextStart,
 };
 
 use super::pending::{self, PendingChange};
@@ -25,7 +25,7 @@ impl Target {
     pub(super) fn new(
         state: &State,
         vm: &VmRecord,
-        desired: &VmApplyRequest,
+        desired: &VmApply,
         macs: &[String],
     ) -> Result<Self, Refused> {
         if desired.settings.disks.is_some() || desired.settings.nics.is_some() {
@@ -41,12 +41,12 @@ impl Target {
                 "specify one of them",
             ));
         }
-        let old_disks: Vec<_> = vm.disks.iter().map(DiskDefinition::from).collect();
+        let old_disks: Vec<_> = vm.disks.iter().map(DiskSpec::from).collect();
         let disks = match &desired.disks {
             Some(all) => (all.iter().map(|it| disk(state, vm, it))).collect::<Result<_, _>>()?,
             None => old_disks.clone(),
         };
-        let old_nics: Vec<_> = vm.nics.iter().map(NicDefinition::from).collect();
+        let old_nics: Vec<_> = vm.nics.iter().map(NicSpec::from).collect();
         let nics = match &desired.nics {
             Some(all) => nics(state, vm, all, macs)?,
             None => old_nics.clone(),
@@ -144,14 +144,13 @@ impl Target {
     }
 }
 
-fn disk(state: &State, vm: &VmRecord, desired: &DiskPatch) -> Result<DiskDefinition, Refused> {
+fn disk(state: &State, vm: &VmRecord, desired: &DesiredDisk) -> Result<DiskSpec, Refused> {
     let volume = state.volume_ref(&desired.volume);
     let volume = volume.ok_or_else(|| Refused::not_found("volume", &desired.volume))?;
     let old = vm.disks.iter().find(|disk| disk.volume == volume.id);
     let bus = desired.bus.or(old.map(|it| it.bus));
     let queues = old.filter(|_| bus.is_some_and(DiskBus::has_queues));
-    let mut disk = DiskDefinition::from(DiskSpec {
-        volume: Ref::Id(volume.id.0),
+    let mut disk = DiskSpec {
         read_only: (desired.read_only.or(old.map(|it| it.read_only))).unwrap_or_default(),
         limits: (desired.limits.or(old.map(|it| it.limits))).unwrap_or_default(),
         bus,
@@ -160,7 +159,8 @@ fn disk(state: &State, vm: &VmRecord, desired: &DiskPatch) -> Result<DiskDefinit
         on_error: (desired.on_error.or(old.map(|it| it.on_error))).unwrap_or_default(),
         physical_sector_size: (desired.physical_sector_size)
             .or(old.and_then(|it| it.physical_sector_size)),
-    });
+        ..DiskSpec::new(Ref::Id(volume.id.0))
+    };
     api::disk_table!(apply(desired, disk));
     old.into_iter().for_each(|old| disk.inherit(old));
     Ok(disk)
@@ -169,9 +169,9 @@ fn disk(state: &State, vm: &VmRecord, desired: &DiskPatch) -> Result<DiskDefinit
 fn nics(
     state: &State,
     vm: &VmRecord,
-    desired: &[NicPatch],
+    desired: &[DesiredNic],
     macs: &[String],
-) -> Result<Vec<NicDefinition>, Refused> {
+) -> Result<Vec<NicSpec>, Refused> {
     let matches = match_nics(state, desired, &vm.nics);
     let mut specs = Vec::new();
     for (index, (nic, old)) in desired.iter().zip(matches).enumerate() {
@@ -181,8 +181,7 @@ fn nics(
         let model = nic.model.or(old.map(|it| it.model));
         let queues = old.filter(|_| model.is_some_and(|it| it.has_queues()));
         let security = old.map(|it| it.security.to_spec()).unwrap_or_default();
-        let mut spec = NicDefinition::from(NicSpec {
-            network: Ref::Id(network.id.0),
+        let mut spec = NicSpec {
             mac: mac.map(|mac| mac.to_ascii_lowercase()),
             limits: nic.limits.or(old.map(|it| it.limits)).unwrap_or_default(),
             model,
@@ -192,7 +191,8 @@ fn nics(
                 groups: nic.security_groups.clone().unwrap_or(security.groups),
                 addresses: nic.addresses.clone().unwrap_or(security.addresses),
             }),
-        });
+            ..NicSpec::new(Ref::Id(network.id.0))
+        };
         api::nic_table!(apply(nic, spec));
         old.into_iter().for_each(|old| spec.inherit(old));
         specs.push(spec);
@@ -200,11 +200,11 @@ fn nics(
     Ok(specs)
 }
 
-type NicRule<'a> = &'a dyn Fn(&NicPatch, &Nic) -> bool;
+type NicRule<'a> = &'a dyn Fn(&DesiredNic, &Nic) -> bool;
 
 /// Finds the NIC that each entry stands for: by MAC address, then by network, then in order.
-fn match_nics<'a>(state: &State, desired: &[NicPatch], old: &'a [Nic]) -> Vec<Option<&'a Nic>> {
-    let network = |nic: &NicPatch| state.network_ref(&nic.network).map(|it| it.id);
+fn match_nics<'a>(state: &State, desired: &[DesiredNic], old: &'a [Nic]) -> Vec<Option<&'a Nic>> {
+    let network = |nic: &DesiredNic| state.network_ref(&nic.network).map(|it| it.id);
     let rules: [NicRule<'_>; 3] = [
         &|new, old| (new.mac.as_ref()).is_some_and(|mac| mac.eq_ignore_ascii_case(&old.mac)),
         &|new, old| new.mac.is_none() && network(new) == Some(old.network),
@@ -226,9 +226,9 @@ fn match_nics<'a>(state: &State, desired: &[NicPatch], old: &'a [Nic]) -> Vec<Op
 /// The boot configuration to set, in which an omitted order follows its devices.
 fn boot(
     vm: &VmRecord,
-    desired: &VmApplyRequest,
-    (old_disks, disks): (&[DiskDefinition], &[DiskDefinition]),
-    (old_nics, nics): (&[NicDefinition], &[NicDefinition]),
+    desired: &VmApply,
+    (old_disks, disks): (&[DiskSpec], &[DiskSpec]),
+    (old_nics, nics): (&[NicSpec], &[NicSpec]),
 ) -> Result<Option<BootSpec>, Refused> {
     let (order, secure_boot) = match (&desired.settings.boot, &vm.boot) {
         (Some(BootSpec::Firmware { order, secure_boot }), _) => (order.clone(), *secure_boot),
@@ -257,7 +257,7 @@ fn boot(
     Ok(Some(BootSpec::Firmware { order, secure_boot }))
 }
 
-fn seed(vm: &VmRecord, desired: &VmApplyRequest) -> Result<Seed, Refused> {
+fn seed(vm: &VmRecord, desired: &VmApply) -> Result<Seed, Refused> {
     let present = vm.cloud_init_record();
     Ok(match (&desired.cloud_init, desired.remove_cloud_init) {
         (Some(_), true) => {

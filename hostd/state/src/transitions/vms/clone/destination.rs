@@ -3,7 +3,7 @@
 use api::ids::{HostId, PoolId, VmId};
 use api::pools::{PoolFeature, Reach};
 use api::units::Millis;
-use api::vms::VmCloneRequest;
+use api::vms::VmClone;
 
 use crate::records::hosts::HostRecord;
 use crate::records::vms::snapshots::written;
@@ -24,7 +24,7 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    pub(super) fn of(state: &State, request: &VmCloneRequest) -> Result<Self, Refused> {
+    pub(super) fn of(state: &State, request: &VmClone) -> Result<Self, Refused> {
         match (&request.pool, request.local) {
             (None, false) => Ok(Self::Beside),
             (None, true) => Ok(Self::In(None)),
@@ -48,7 +48,7 @@ impl Destination {
         self,
         state: &State,
         vm: &VmRecord,
-        request: &VmCloneRequest,
+        request: &VmClone,
     ) -> Result<HostId, Refused> {
         let sources = || written(vm).filter_map(|id| state.volume(id));
         // The clone does not get the source's retained volumes.
@@ -80,7 +80,7 @@ impl Destination {
 fn place_in(
     state: &State,
     vm: &VmRecord,
-    request: &VmCloneRequest,
+    request: &VmClone,
     pool: Option<PoolId>,
 ) -> Result<HostId, Refused> {
     state.pool_supports(pool, PoolFeature::Clones)?;

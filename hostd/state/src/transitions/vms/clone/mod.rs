@@ -18,7 +18,7 @@ use api::names::Name;
 use api::pools::{PoolFeature, VmStateHome};
 use api::tasks::TaskKind;
 use api::units::Millis;
-use api::vms::{Disk, Setting, Transfer, VM_SETTINGS, VmCloneRequest, VmIntent, VmPhase};
+use api::vms::{Disk, Setting, Transfer, VM_SETTINGS, VmClone, VmIntent, VmPhase};
 use api::volumes::{Cloning, VolumePhase};
 
 use self::destination::Destination;
@@ -45,7 +45,7 @@ impl State {
 pub(crate) fn clone(
     step: &mut Step<'_>,
     of: VmId,
-    asked: &VmCloneRequest,
+    asked: &VmClone,
     minted: Minted<'_>,
 ) -> Result<Outcome, Refused> {
     let vm = life::get(step, of)?;

@@ -1,6 +1,6 @@
 //! Chooses the buses, NIC models and slot numbers of an imported VM.
 
-use api::appliances::{Appliance, ApplianceDisk, ApplianceNic, LsiModel, VmImportRequest};
+use api::appliances::{Appliance, ApplianceDisk, ApplianceNic, LsiModel, VmImport};
 use api::vms::{DiskBus, MachineType, NicModel, Os, SLOT_NUMBERS, ScsiAddress};
 
 use crate::records::{Feature, State, VmRecord};
@@ -73,11 +73,7 @@ pub(super) fn nic_model(state: &State, nic: &ApplianceNic, os: Os) -> Option<Nic
 
 /// Keeps the slot numbers of the SCSI controllers and the imported NICs. Of devices with the
 /// same number, only the first gets it.
-pub(super) fn keep_slot_numbers(
-    vm: &mut VmRecord,
-    import: &VmImportRequest,
-    appliance: &Appliance,
-) {
+pub(super) fn keep_slot_numbers(vm: &mut VmRecord, import: &VmImport, appliance: &Appliance) {
     let nics = appliance.nics.iter();
     let nics = nics.filter(|nic| import.network_of(nic).is_some());
     let nics = (0..).zip(nics);

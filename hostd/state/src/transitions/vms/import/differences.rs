@@ -4,7 +4,7 @@
 //! are classified where they are read.
 
 use api::appliances::{
-    Appliance, ApplianceController, ApplianceDisk, ApplianceFirmware, SLOW_VBS, VmImportRequest,
+    Appliance, ApplianceController, ApplianceDisk, ApplianceFirmware, SLOW_VBS, VmImport,
 };
 use api::vms::{BootDevice, Disk, DiskBus, NicModel, Os};
 
@@ -29,14 +29,14 @@ pub struct Differences {
 #[derive(Clone, Copy)]
 struct Import<'a> {
     state: &'a State,
-    request: &'a VmImportRequest,
+    request: &'a VmImport,
     source: &'a Appliance,
     vm: &'a VmRecord,
 }
 
 impl Differences {
     /// Compares a source with the VM that `request` has made of it.
-    pub fn of(state: &State, request: &VmImportRequest, source: &Appliance, vm: &VmRecord) -> Self {
+    pub fn of(state: &State, request: &VmImport, source: &Appliance, vm: &VmRecord) -> Self {
         let import = Import {
             state,
             request,

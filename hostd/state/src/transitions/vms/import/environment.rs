@@ -1,6 +1,6 @@
 //! Builds `ovf-env.xml`, from which a guest reads its OVF properties (DSP0243 §11).
 
-use api::appliances::{Appliance, ApplianceProperty, VmImportRequest};
+use api::appliances::{Appliance, ApplianceProperty, VmImport};
 use api::users::Secret;
 
 use crate::records::Refused;
@@ -10,7 +10,7 @@ const NAMESPACE: &str = "http://schemas.dmtf.org/ovf/environment/1";
 /// The environment document, if the appliance has properties.
 pub(super) fn document(
     appliance: &Appliance,
-    request: &VmImportRequest,
+    request: &VmImport,
 ) -> Result<Option<Secret>, Refused> {
     for (key, value) in &request.properties {
         let property = appliance.properties.iter().find(|it| it.key == *key);
@@ -59,7 +59,7 @@ pub(super) fn document(
 /// such as `${autoIp:VM Network}`.
 pub fn property_value(
     appliance: &Appliance,
-    request: &VmImportRequest,
+    request: &VmImport,
     property: &ApplianceProperty,
 ) -> Option<String> {
     let mut source = property;

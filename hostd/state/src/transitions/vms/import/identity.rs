@@ -1,6 +1,6 @@
 //! Gives an imported VM the identity that its guest has seen on the source.
 
-use api::appliances::{Appliance, ApplianceController, ApplianceDisk, VmImportRequest};
+use api::appliances::{Appliance, ApplianceController, ApplianceDisk, VmImport};
 use api::vms::{Disk, DiskBus, SMBIOS_TEXT_MAX, vmware_serial};
 
 use crate::records::VmRecord;
@@ -27,7 +27,7 @@ const VMWARE_STRINGS: [(&str, &str); 12] = [
 ];
 
 /// Fills the identity settings of a VM that has its disks and slot numbers.
-pub(super) fn keep(vm: &mut VmRecord, import: &VmImportRequest, source: &Appliance) {
+pub(super) fn keep(vm: &mut VmRecord, import: &VmImport, source: &Appliance) {
     let details = &source.details;
     // With more vCPUs, the source's cores per socket could exceed the sockets that a guest uses.
     let is_resized = import.vcpus.is_some_and(|it| it != source.vcpus);
@@ -101,7 +101,7 @@ fn describe_disk(disk: &mut Disk, old: &ApplianceDisk, shows_uuid: bool) {
 
 /// Sets the ACPI label of each NIC, and the index from which RHEL 7.0 to 7.2 derive a name such as
 /// `eno16777984`. The index consists of the NIC's number and its PCI address on VMware.
-fn name_nics(vm: &mut VmRecord, import: &VmImportRequest, source: &Appliance) {
+fn name_nics(vm: &mut VmRecord, import: &VmImport, source: &Appliance) {
     let imported = source
         .nics
         .iter()

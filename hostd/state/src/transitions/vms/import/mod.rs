@@ -13,20 +13,18 @@ use std::collections::BTreeSet;
 use api::ErrorCode;
 use api::appliances::{
     APPLIANCE_BYTES_MAX, Appliance, ApplianceCdrom, ApplianceDisk, ApplianceFirmware, ApplianceNic,
-    NICS_MAX, TEXT_MAX, VmImportRequest, WARNINGS_MAX,
+    NICS_MAX, TEXT_MAX, VmImport, WARNINGS_MAX,
 };
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, TaskId, VmId, VolumeId};
 use api::images::{ImageFormat, ImageKind, ImagePhase};
-use api::limits::{NicLimits, RateLimits};
+use api::limits::RateLimits;
 use api::names::Name;
 use api::pools::Allocation;
 use api::security_groups::NicSecuritySpec;
 use api::tasks::TaskKind;
 use api::units::Mib;
-use api::vms::{
-    Boot, BootDevice, BootSpec, CDROMS_MAX, Disk, Firmware, NicSpec, VmCreate, VmDefinition,
-};
+use api::vms::{Boot, BootDevice, BootSpec, CDROMS_MAX, Disk, Firmware, NicSpec, VmCreate};
 use api::volumes::{Cloning, SIZE_MAX, VolumePhase};
 
 pub use self::differences::Differences;
@@ -41,72 +39,6 @@ use crate::rules::space::Need;
 use crate::rules::vms::{hardware, pci_slots, sectors};
 use crate::rules::{self, cpu, placement};
 use crate::transitions::{Step, images, pools};
-
-/// Removes from the description of an OVA what hosts of this cluster level do not know.
-pub(crate) fn for_level(mut appliance: Appliance, level: u32) -> Appliance {
-    if level >= Feature::SourceDetails.level() {
-        return appliance;
-    }
-    remove_details(&mut appliance);
-    let others = appliance.other_vms.into_iter();
-    appliance.other_vms = others.map(|vm| for_level(vm, level)).collect();
-    if level >= Feature::Nesting.level() {
-        return appliance;
-    }
-    appliance.from_vmware = false;
-    // Such a cluster guarantees all memory.
-    appliance.memory_guarantee_percent = None;
-    for configuration in &mut appliance.configurations {
-        configuration.memory_guarantee_percent = None;
-    }
-    if std::mem::take(&mut appliance.nested_virtualization) {
-        let warning = "nested virtualization was not imported; it needs all hosts to be updated";
-        appliance.warnings.insert(0, warning.to_owned());
-        appliance.warnings.truncate(WARNINGS_MAX);
-    }
-    match level < Feature::MachineTypes.level() {
-        true => appliance.for_older_hosts(),
-        false => appliance,
-    }
-}
-
-/// Replaces what level 7 has added to a description with warnings.
-fn remove_details(vm: &mut Appliance) {
-    let details = std::mem::take(&mut vm.details);
-    let mut lost = Vec::new();
-    for (number, _) in vm.nics.iter().enumerate().filter(|it| it.1.disconnected) {
-        lost.push(format!(
-            "NIC {number} becomes connected, because not all hosts are updated"
-        ));
-    }
-    if details.hardware_version.is_some() {
-        let text = "the guest sees other sockets, SMBIOS strings and disk identities, because not \
-            all hosts are updated; to keep them, upload the VM again after the update";
-        lost.push(text.to_owned());
-    }
-    if details.has_tools {
-        let text = "VMware Tools and guestinfo do not work, because not all hosts are updated; to \
-            keep them, upload the VM again after the update";
-        lost.push(text.to_owned());
-    }
-    if vm.disks.iter().any(|disk| disk.details.lsi.is_some()) {
-        lost.push("LSI Logic controllers are kept only after all hosts are updated".to_owned());
-    }
-    vm.warnings.splice(0..0, lost);
-    vm.warnings.truncate(WARNINGS_MAX);
-    let others = vm.configurations.iter_mut().map(|it| {
-        it.cores_per_socket = None;
-        (&mut it.disks, &mut it.nics)
-    });
-    for (disks, nics) in others.chain([(&mut vm.disks, &mut vm.nics)]) {
-        for disk in disks {
-            disk.details = Default::default();
-        }
-        for nic in nics {
-            (nic.number, nic.disconnected) = (None, false);
-        }
-    }
-}
 
 /// Checks a host's description of an OVA against the limits. The converter is not trusted.
 pub(crate) fn check(
@@ -188,7 +120,7 @@ pub(crate) fn import(
     step: &mut Step<'_>,
     near: HostId,
     id: ImageId,
-    import: &VmImportRequest,
+    import: &VmImport,
     (minted, isos): (Minted<'_>, &[(ImageId, TaskId)]),
 ) -> Result<Outcome, Refused> {
     let image = step.state.image(id);
@@ -207,7 +139,7 @@ pub(crate) fn import(
         if let Some(pool) = pool {
             pool.ready_on(step.state, host.id)?;
         }
-        let selected = appliance(step.state, image, host.id)?.select_with(import);
+        let selected = appliance(step.state, image, host.id)?.select(import);
         let appliance = &selected.map_err(|error| {
             Refused::invalid(error.to_string(), "check `source_vm` and `configuration`")
         })?;
@@ -252,7 +184,7 @@ pub(crate) fn import(
 pub(crate) fn complete(
     state: &State,
     vm: &mut VmRecord,
-    (import, appliance): (&VmImportRequest, &Appliance),
+    (import, appliance): (&VmImport, &Appliance),
     volumes: &[VolumeRecord],
 ) -> Result<(), Refused> {
     attach(state, vm, import, appliance, volumes);
@@ -277,7 +209,7 @@ pub(crate) fn complete(
 fn attach(
     state: &State,
     vm: &mut VmRecord,
-    import: &VmImportRequest,
+    import: &VmImport,
     appliance: &Appliance,
     volumes: &[VolumeRecord],
 ) {
@@ -315,9 +247,9 @@ fn attach(
 /// The VM without its disks, drives and boot order.
 pub(crate) fn wanted(
     state: &State,
-    import: &VmImportRequest,
+    import: &VmImport,
     appliance: &Appliance,
-) -> Result<VmDefinition, Refused> {
+) -> Result<VmCreate, Refused> {
     let networks: BTreeSet<&String> = appliance.nics.iter().map(|nic| &nic.network).gather();
     if let Some(unknown) = import.networks.keys().find(|name| !networks.contains(name)) {
         return Err(Refused::invalid(
@@ -331,17 +263,15 @@ pub(crate) fn wanted(
         let network = import.network_of(nic)?.clone();
         let mac = nic.mac.clone().filter(|_| !import.new_identity);
         Some(NicSpec {
-            network,
             mac: mac.filter(|mac| !state.usage.macs.contains_key(mac) && kept.insert(mac.clone())),
-            limits: NicLimits::default(),
             model: import
                 .nic_model
                 .or_else(|| devices::nic_model(state, nic, os)),
-            queues: None,
             security: import.anti_spoofing.map(|anti_spoofing| NicSecuritySpec {
                 anti_spoofing,
                 ..NicSecuritySpec::default()
             }),
+            ..NicSpec::new(network)
         })
     });
     let firmware = match import.firmware.unwrap_or(appliance.firmware) {
@@ -354,7 +284,7 @@ pub(crate) fn wanted(
     };
     let uuid = appliance.uuid.filter(|_| !import.new_identity);
     let memory = import.memory.unwrap_or(appliance.memory);
-    let mut wanted = VmDefinition::from(VmCreate {
+    let mut wanted = VmCreate {
         os,
         firmware,
         vcpus: import.vcpus.unwrap_or(appliance.vcpus),
@@ -372,7 +302,7 @@ pub(crate) fn wanted(
         notes: appliance.notes.clone(),
         ovf_environment: environment::document(appliance, import)?,
         ..VmCreate::new(import.name.clone(), memory, boot)
-    });
+    };
     if state.has(Feature::SourceDetails) {
         let details = &appliance.details;
         let tags = details.tags.iter().filter_map(|tag| Name::tag(tag).ok());
@@ -433,7 +363,7 @@ fn volumes(
     step: &Step<'_>,
     host: HostId,
     image: ImageId,
-    import: &VmImportRequest,
+    import: &VmImport,
     appliance: &Appliance,
     minted: &[(VolumeId, TaskId)],
 ) -> Result<Vec<VolumeRecord>, Refused> {

@@ -1,6 +1,6 @@
 //! Keeps VMware Tools and guestinfo working in an imported VM.
 
-use api::appliances::{Appliance, VmImportRequest};
+use api::appliances::{Appliance, VmImport};
 use api::guestinfo;
 
 use super::Differences;
@@ -10,7 +10,7 @@ use crate::records::{Feature, State, VmRecord};
 const OVF_KEY: &str = "ovfenv";
 
 /// Gives a VM the source's guestinfo, and turns Tools on if that keeps it from no host.
-pub(super) fn keep(state: &State, vm: &mut VmRecord, import: &VmImportRequest, source: &Appliance) {
+pub(super) fn keep(state: &State, vm: &mut VmRecord, import: &VmImport, source: &Appliance) {
     let details = &source.details;
     if !details.has_tools || import.no_vmware_tools || !state.has(Feature::VmwareTools) {
         return;
@@ -27,12 +27,7 @@ pub(super) fn keep(state: &State, vm: &mut VmRecord, import: &VmImportRequest, s
 }
 
 /// Adds what becomes of Tools and guestinfo to a dry run. It names keys, but no values.
-pub(super) fn compare(
-    all: &mut Differences,
-    import: &VmImportRequest,
-    source: &Appliance,
-    vm: &VmRecord,
-) {
+pub(super) fn compare(all: &mut Differences, import: &VmImport, source: &Appliance, vm: &VmRecord) {
     let wants_document = source.details.ovf_in_guestinfo && vm.ovf_environment.is_some();
     if !source.details.has_tools || import.no_vmware_tools {
         let is_lost = wants_document || !source.details.guestinfo.is_empty();

@@ -3,7 +3,7 @@
 use api::ids::VmId;
 use api::names::{Name, Ref};
 use api::snapshots::SnapshotRevert;
-use api::vms::{BootSpec, DiskDefinition, DiskSpec, VmDefinition};
+use api::vms::{BootSpec, DiskSpec, VmCreate};
 
 use super::{differences, is_of, keep_disks};
 use crate::records::vms::snapshots::{Settings, SnapshotRecord, Snapshots};
@@ -111,20 +111,13 @@ fn with_disks(
     for (index, disk) in disks.filter(|it| old.retained().contains(&it.1.volume)) {
         let volume = Ref::Id(disk.volume.0);
         let mut recorded = snapshot.settings.iter().flat_map(|it| &it.config.disks);
-        let mut wanted =
-            recorded
-                .find(|it| it.volume == volume)
-                .cloned()
-                .unwrap_or(DiskDefinition::from(DiskSpec {
-                    bus: old.disks.first().map(|it| it.bus),
-                    volume,
-                    read_only: false,
-                    limits: Default::default(),
-                    scsi_address: None,
-                    queues: None,
-                    on_error: Default::default(),
-                    physical_sector_size: None,
-                }));
+        let mut wanted = recorded
+            .find(|it| it.volume == volume)
+            .cloned()
+            .unwrap_or(DiskSpec {
+                bus: old.disks.first().map(|it| it.bus),
+                ..DiskSpec::new(volume)
+            });
         (wanted.scsi_address)
             .take_if(|own| vm.disks.iter().any(|it| it.scsi_address == Some(*own)));
         for disk in spec::disks(state, vm.host, vm.id, vm.os, &[wanted])? {
@@ -187,7 +180,7 @@ fn with_settings(
 }
 
 /// Does without the images and networks that are deleted, or that the caller cannot use.
-fn replace_missing(state: &State, config: &mut VmDefinition, present: &VmDefinition) {
+fn replace_missing(state: &State, config: &mut VmCreate, present: &VmCreate) {
     let is_missing = |image: &Ref| state.image_ref(image).is_none();
     for (index, cdrom) in config.cdroms.iter_mut().enumerate() {
         if cdrom.image.iter().any(is_missing) {
@@ -208,7 +201,7 @@ fn replace_missing(state: &State, config: &mut VmDefinition, present: &VmDefinit
 }
 
 /// Names the NIC that cannot return. The snapshot has only the ID of its network or group.
-fn check_nics(state: &State, config: &VmDefinition) -> Result<(), Refused> {
+fn check_nics(state: &State, config: &VmCreate) -> Result<(), Refused> {
     for nic in config
         .nics
         .iter()
@@ -233,8 +226,8 @@ fn check_nics(state: &State, config: &VmDefinition) -> Result<(), Refused> {
 }
 
 /// A snapshot does not keep the volumes of read-only disks.
-fn check_read_only_disks(state: &State, config: &VmDefinition) -> Result<(), Refused> {
-    let is_gone = |it: &DiskDefinition| it.read_only && state.volume_ref(&it.volume).is_none();
+fn check_read_only_disks(state: &State, config: &VmCreate) -> Result<(), Refused> {
+    let is_gone = |it: &DiskSpec| it.read_only && state.volume_ref(&it.volume).is_none();
     match config.disks.iter().position(is_gone) {
         Some(index) if state.has(Feature::NamedLosses) => Err(Refused::new(
             api::ErrorCode::NotFound,
@@ -246,7 +239,7 @@ fn check_read_only_disks(state: &State, config: &VmDefinition) -> Result<(), Ref
 }
 
 /// A revert must not end a quarantine, not even through a NIC that returns.
-fn keep_security(config: &mut VmDefinition, vm: &VmRecord) {
+fn keep_security(config: &mut VmCreate, vm: &VmRecord) {
     for nic in &mut config.nics {
         let filtered = vm.nics.iter().filter(|it| !it.security.groups.is_empty());
         if let Some(same) = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref()) {

@@ -8,7 +8,7 @@ use api::pci::{PciAddress, PciDevice};
 use api::units::Mib;
 use api::vms::{CdromSpec, DiskBus, DiskSpec, NicModel, NicSpec};
 use hostd_state::VmReport;
-use hostd_state::vms::plug::VmChange;
+use hostd_state::records::vms::changes::VmChange;
 use proptest::prelude::*;
 
 use super::refs;
@@ -27,14 +27,10 @@ pub(super) fn limits() -> impl Strategy<Value = RateLimits> + Clone {
 pub(super) fn disks() -> impl Strategy<Value = Vec<DiskSpec>> + Clone {
     let disk =
         (refs(2), any::<[bool; 2]>(), limits()).prop_map(|(volume, flags, limits)| DiskSpec {
-            volume,
             read_only: flags[0],
             limits,
             bus: flags[1].then_some(DiskBus::Nvme),
-            scsi_address: None,
-            queues: None,
-            on_error: Default::default(),
-            physical_sector_size: None,
+            ..DiskSpec::new(volume)
         });
     prop::collection::vec(disk, 0..3)
 }
@@ -52,15 +48,13 @@ pub(super) fn nics() -> impl Strategy<Value = Vec<NicSpec>> + Clone {
     let model = prop::option::weighted(0.2, Just(NicModel::E1000e));
     let nic = (refs(4), mac, limits(), model);
     let nic = nic.prop_map(|(network, mac, receive, model)| NicSpec {
-        network,
         mac,
         limits: NicLimits {
             receive,
             ..NicLimits::default()
         },
         model,
-        queues: None,
-        security: None,
+        ..NicSpec::new(network)
     });
     prop::collection::vec(nic, 0..3)
 }
@@ -84,8 +78,8 @@ pub(super) fn vm_change() -> impl Strategy<Value = VmChange> + Clone {
     let disk = disks().prop_filter_map("no disk", |disks| disks.into_iter().next());
     let nic = nics().prop_filter_map("no NIC", |nics| nics.into_iter().next());
     prop_oneof![
-        3 => disk.prop_map(|disk| VmChange::AddDisk(disk.into())),
-        2 => (nic, macs()).prop_map(|(spec, macs)| VmChange::AddNic { spec: spec.into(), mac: macs[0].clone() }),
+        3 => disk.prop_map(VmChange::AddDisk),
+        2 => (nic, macs()).prop_map(|(spec, macs)| VmChange::AddNic { spec, mac: macs[0].clone() }),
         3 => (refs(4), any::<bool>())
             .prop_map(|(volume, force)| VmChange::RemoveDisk { volume, force }),
         1 => (macs(), any::<bool>())

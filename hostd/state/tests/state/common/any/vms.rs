@@ -186,12 +186,12 @@ pub(super) fn vm_command() -> impl Strategy<Value = Command> {
     let deadline = Millis(u64::MAX);
     prop_oneof![
         4 => (vm(), host(), create, macs())
-            .prop_map(|(vm, host, spec, macs)| Command::VmCreate { vm, host, spec: spec.into(), macs }),
+            .prop_map(|(vm, host, spec, macs)| Command::VmCreate { vm, host, spec, macs }),
         3 => (vm(), host(), import_spec(), prop::collection::vec((id(2).prop_map(VolumeId), task()), 0..3), macs()).prop_map(
-            |(vm, host, (image, spec), volumes, macs)| Command::VmImport { vm, host, image, spec: spec.into(), volumes, macs, isos: vec![] }
+            |(vm, host, (image, spec), volumes, macs)| Command::VmImport { vm, host, image, spec, volumes, macs, isos: vec![] }
         ),
         6 => clone_command(),
-        2 => (vm(), update, macs()).prop_map(|(vm, update, macs)| Command::VmUpdate { vm, update: update.into(), macs }),
+        2 => (vm(), update, macs()).prop_map(|(vm, update, macs)| Command::VmUpdate { vm, update, macs }),
         3 => (vm(), 0u8..3, cdrom()).prop_map(|(vm, drive, spec)| Command::VmMediumSet { vm, drive, spec }),
         3 => (vm(), host(), wish())
             .prop_map(|(vm, near, host)| Command::VmMove { vm, host: near, spec: VmMove { host, pool: None, drop_snapshots: false } }),
@@ -203,7 +203,7 @@ pub(super) fn vm_command() -> impl Strategy<Value = Command> {
         2 => (vm(), task()).prop_map(move |(vm, task)| Command::VmReboot { vm, task, deadline }),
         2 => (vm(), task(), any::<bool>()).prop_map(|(vm, task, with_volumes)| match with_volumes {
             false => Command::VmDelete { vm, task },
-            true => Command::Storage { change: hostd_state::space::StorageChange::DeleteVm { vm, task } },
+            true => Command::Storage { change: hostd_state::apply::command::storage::StorageChange::DeleteVm { vm, task } },
         }),
         10 => (vm(), prop_oneof![9 => Just(CURRENT), 1 => 0u64..4], vm_report())
             .prop_map(|(vm, generation, report)| Command::VmObserved { vm, generation, report }),
@@ -261,6 +261,7 @@ fn clone_command() -> impl Strategy<Value = Command> {
     let place = prop::sample::select(vec![(None, false), (None, true), (Some(nas), false)]);
     let spec = (names(), prop::option::of(names()), wish(), place);
     let spec = spec.prop_map(|(name, snapshot, host, (pool, local))| VmClone {
+        new_disk_identities: false,
         name,
         snapshot,
         host,
@@ -273,7 +274,7 @@ fn clone_command() -> impl Strategy<Value = Command> {
     (new, of, spec, volumes, macs()).prop_map(|(vm, of, spec, volumes, macs)| Command::VmClone {
         vm,
         of,
-        spec: spec.into(),
+        spec,
         volumes,
         macs,
     })
@@ -290,7 +291,7 @@ fn import_spec() -> impl Strategy<Value = (ImageId, VmImport)> + Clone {
 }
 
 fn migration_command() -> impl Strategy<Value = Command> {
-    use hostd_state::vms::migration::MigrationReport;
+    use hostd_state::transitions::vms::migration::MigrationReport;
     let report = prop::sample::select(vec![
         MigrationReport::Received,
         MigrationReport::Resumed {

@@ -1,7 +1,7 @@
 //! Discards the pending values that a later request supersedes, or whose author is deleted.
 
 use api::ids::{UserId, VmId};
-use api::vms::{VmApplyRequest, VmDifference};
+use api::vms::{VmApply, VmDifference};
 
 use crate::records::vms::pending::{PendingValue, fields};
 use crate::records::{Outcome, Refused, VmRecord};
@@ -31,7 +31,7 @@ pub(crate) fn superseding(
 /// has that. Reports those as `changes`, and returns the others if there are any such changes.
 pub(in super::super) fn supersede(
     (before, after): (&VmRecord, &VmRecord),
-    desired: &VmApplyRequest,
+    desired: &VmApply,
     changes: &mut Vec<VmDifference>,
 ) -> Option<Vec<PendingValue>> {
     let (named, devices) = (fields(&desired.settings), Devices::of(after));

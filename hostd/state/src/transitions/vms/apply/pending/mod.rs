@@ -14,7 +14,7 @@ use api::access::Action;
 use api::ids::VmId;
 use api::names::Ref;
 use api::projects::ObjectKind;
-use api::vms::{DiskBusSet, NicModelSet, VmPatch, VmPhase};
+use api::vms::{DiskBusSet, NicModelSet, VmPhase, VmUpdate};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -40,7 +40,7 @@ use crate::transitions::vms::{life, plug, spec};
 #[allow(missing_docs)] // The variants' descriptions cover their fields.
 pub enum PendingChange {
     /// Applies the settings that can change now, and stores the others.
-    Settings(Box<VmPatch>),
+    Settings(Box<VmUpdate>),
     /// Stores a disk's bus.
     Disk { volume: Ref, to: DiskBusSet },
     /// Stores a NIC's model.
@@ -163,7 +163,7 @@ fn check_new_failures(step: &mut Step<'_>, old: &VmRecord, new: &VmRecord) -> Re
 }
 
 /// Applies the settings that the VM accepts now, and returns the others.
-fn update_now(step: &mut Step<'_>, vm: &VmRecord, update: &VmPatch) -> Result<Fields, Refused> {
+fn update_now(step: &mut Step<'_>, vm: &VmRecord, update: &VmUpdate) -> Result<Fields, Refused> {
     Refused::if_changed("VM", &vm.name, update.revision, vm.revision)?;
     if update.disks.is_some() || update.nics.is_some() {
         return Err(Refused::invalid(
@@ -199,7 +199,7 @@ fn by_id(state: &State, vm: &VmRecord, mut settings: Fields) -> Result<Fields, R
     Ok(settings)
 }
 
-fn parse(fields: Fields) -> Result<VmPatch, Refused> {
+fn parse(fields: Fields) -> Result<VmUpdate, Refused> {
     update_of(fields).map_err(|error| {
         let message = format!("could not combine the settings: {error}");
         Refused::new(ErrorCode::Internal, message, "report this as a bug")

@@ -1,0 +1,51 @@
+//! Refuses writes while the cluster's level is below the floor, where no reconciler would carry
+//! them out.
+
+use api::endpoints::{self, Info};
+use api::{ApiError, ErrorCode};
+use hostd_state::State;
+
+use super::context::Context;
+
+/// What it takes to update the remaining hosts or to go back, besides signing in.
+static ALLOWED: [&Info; 13] = [
+    &endpoints::backup_create.info,
+    &endpoints::cluster_update_pause.info,
+    &endpoints::cluster_update_resume.info,
+    &endpoints::console_unlock.info,
+    &endpoints::host_maintenance_set.info,
+    &endpoints::host_power.info,
+    &endpoints::host_recovery_key.info,
+    &endpoints::host_remove.info,
+    &endpoints::host_rollback.info,
+    &endpoints::host_update.info,
+    &endpoints::host_update_activate.info,
+    &endpoints::system_power.info,
+    &endpoints::task_cancel.info,
+];
+
+pub(super) async fn admit(context: &Context, endpoint: &Info) -> Result<(), ApiError> {
+    let Some(cluster) = &context.cluster else {
+        return Ok(());
+    };
+    let signs_in = endpoint.path.starts_with("/sessions") && !endpoint.path.contains("/current/");
+    if !endpoint.writes()
+        || !cluster.read(State::is_below_floor)
+        || signs_in
+        || ALLOWED.iter().any(|it| it.name == endpoint.name)
+    {
+        return Ok(());
+    }
+    // This host's state may only be behind. Without quorum nothing can be committed anyway, and the
+    // requests that repair the network or recover the cluster must pass.
+    if cluster.linearizable().await.is_err() || !cluster.read(State::is_below_floor) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorCode::NotReady,
+        "the cluster's state is from a version before 0.6.0, and is read-only until all hosts are \
+         updated and have passed their trial",
+        "run `lqx host update` for each remaining host and reboot it, or remove the host if it is \
+         gone for good",
+    ))
+}
