@@ -195,6 +195,30 @@ base-update: binaries ## Pin the current versions of the Debian base in image/ba
 TESTBED := target/$(TARGET)/release/testbed
 FILTER := $(if $(ONLY),--only '$(ONLY)')
 
+TEST_BUILD := target/tests/$(TARGET)/release
+PROGRAMS := hostd image init lab-agent lqx lqx-agent
+BUILD_FOR_TESTS := $(CARGO) build --release --config .cargo/tests.toml --locked --workspace
+test-binaries:
+	$(BUILD_FOR_TESTS) --lib --bins --tests
+test-programs: packages $(DASHBOARD)
+	$(WITH_DASHBOARD) $(BUILD_FOR_TESTS) $(addprefix --bin ,$(PROGRAMS) testbed)
+test-images:
+	install -Ds -t target/tests/programs $(addprefix $(TEST_BUILD)/,$(PROGRAMS))
+	$(TEST_BUILD)/image all --binaries target/tests/programs --dist target/tests/dist
+
+# `make run` and the short tier boot the test build, so that our crates are compiled only once. Its
+# images stay out of dist/, and their console says that they are not for real servers.
+BUILD ?= $(if $(ONLY)$(filter buildroot,$(BASE))$(filter 1,$(WINDOWS)),release,test)
+ifeq ($(BUILD),test)
+TESTED := LQX_IMAGES_TARGET=test-images LQX_BINARIES=$(CURDIR)/target/tests/programs LQX_DIST=$(CURDIR)/target/tests/dist
+DEMO := $(TEST_BUILD)/testbed
+run: test-programs
+else
+TESTED := LQX_IMAGES_TARGET=images LQX_BINARIES=$(CURDIR)/target/$(TARGET)/release
+DEMO := $(TESTBED)
+run: images
+endif
+
 # Fails before the images are built.
 ifeq ($(filter run,$(MAKECMDGOALS)) $(STORAGE),run replicated)
 ifneq ($(filter 1 2,$(or $(HOSTS),1)),)
@@ -202,29 +226,15 @@ $(error STORAGE=replicated needs at least three hosts: make run HOSTS=3 STORAGE=
 endif
 endif
 
-run: packages images ## Install the ISO in QEMU and start a guest (HOSTS=3: cluster and live migration; with STORAGE=replicated: failover; HEADLESS=1: exit when done)
-	$(TESTBED) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(STORAGE),--storage $(STORAGE))
+run: packages ## Install the ISO in QEMU and start a guest (HOSTS=3: cluster and live migration; with STORAGE=replicated: failover; HEADLESS=1: exit when done; BUILD=test|release)
+	$(if $(filter test,$(BUILD)),$(MAKE) test-images)
+	$(TESTED) $(DEMO) run $(if $(filter 1,$(HEADLESS)),--headless) $(if $(HOSTS),--hosts $(HOSTS)) $(if $(STORAGE),--storage $(STORAGE))
 
 LAST_RELEASE := b61f664f
 LAST_RELEASE_DIRECTORY := $(LQX_USER_CACHE)/releases/$(LAST_RELEASE)
 include testbed/needs.mk
 # With this variable, the runner provides what the selected tests need.
 test prove test-full soak test-kvm test-intel testbed bench: export LQX_MAKE := $(MAKE)
-
-TEST_BUILD := target/tests/$(TARGET)/release
-test-binaries:
-	$(CARGO) build --release --config .cargo/tests.toml --locked --workspace --lib --bins --tests
-test-images:
-	install -Ds -t target/tests/programs $(addprefix $(TEST_BUILD)/,hostd image init lab-agent lqx lqx-agent)
-	$(TEST_BUILD)/image all --binaries target/tests/programs --dist target/tests/dist
-
-# The short tier boots the test build, so that our crates are compiled only once.
-BUILD ?= $(if $(ONLY)$(filter buildroot,$(BASE))$(filter 1,$(WINDOWS)),release,test)
-ifeq ($(BUILD),test)
-TESTED := LQX_IMAGES_TARGET=test-images LQX_BINARIES=$(CURDIR)/target/tests/programs LQX_DIST=$(CURDIR)/target/tests/dist
-else
-TESTED := LQX_IMAGES_TARGET=images LQX_BINARIES=$(CURDIR)/target/$(TARGET)/release
-endif
 
 test: deps test-binaries ## Run the short test tier, as CI does (ONLY=text: matching tests of any tier; BUILD=test|release)
 	$(TESTED) $(TEST_BUILD)/testbed test --tier short $(FILTER)

@@ -8,6 +8,8 @@ use hostd::report::chain;
 
 /// The local socket of the daemon's API.
 const SOCKET: &str = "/run/lqx/api.sock";
+/// The archive from `make dashboard`. Only this crate reads it, so the library is compiled once.
+static DASHBOARD: &[u8] = include_bytes!(env!("LQX_DASHBOARD"));
 
 #[derive(Debug, Parser)]
 #[command(name = "hostd", version, about = "limiquantix host daemon")]
@@ -44,8 +46,9 @@ enum Applet {
 }
 
 fn main() -> ExitCode {
-    #[cfg(dashboard)]
-    hostd::http::assets::Assets::Archive(include_bytes!(env!("LQX_DASHBOARD"))).install();
+    if !DASHBOARD.is_empty() {
+        hostd::http::assets::Assets::Archive(DASHBOARD).install();
+    }
     match Arguments::parse().applet {
         Applet::Vmm => hostd::vmm_child::main(),
         Applet::Convert => hostd::convert_child::main(),

@@ -285,6 +285,9 @@ impl BootApi for Boot {
             warnings: Vec::new(),
         };
         let mut warn = |text: &str| status.warnings.push(text.to_owned());
+        crate::host::test_build_warning()
+            .into_iter()
+            .for_each(&mut warn);
         if !trust.secure_boot {
             warn("Secure Boot is off: the firmware starts any image");
         }

@@ -60,6 +60,11 @@ pub(crate) fn booted_version() -> String {
     version_below("/".as_ref())
 }
 
+/// What an appliance says about itself if its daemon comes from `make run` or `make test`.
+pub(crate) fn test_build_warning() -> Option<&'static str> {
+    (cfg!(debug_assertions) && is_appliance()).then_some("test build, not for real servers")
+}
+
 fn version_below(root: &std::path::Path) -> String {
     let ours = std::fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
     match os_release_field(&ours, "ID").as_deref() {

@@ -189,7 +189,7 @@ fn a_sealed_host_updates_rotates_keys_rolls_back_and_recovers() -> Result<()> {
         let (api, host, first) =
             identify(lab.keep(Appliance::enrol(machine, BOOT).await?)?).await?;
         let status = settled(&api, host, |_| true).await?;
-        ensure!(status.secure_boot && status.state_encrypted && status.warnings.is_empty());
+        ensure!(status.secure_boot && status.state_encrypted && warnings(&status) == 0);
         ensure!(status.sealed_pcrs == [7, 11, 12]);
         ensure!(api.host_recovery_key(host).await?.recovery_key.0 == key);
         ensure!(!format!("{:?}", api.system_logs(None).await?).contains(&key));
@@ -307,7 +307,7 @@ fn bad_images_are_refused_and_an_unhealthy_update_rolls_back() -> Result<()> {
             let (api, host, first) = installed(lab, &dist("limiquantix.raw")?).await?;
             let status = settled(&api, host, |_| true).await?;
             ensure!(!status.secure_boot && !status.tpm && !status.state_encrypted);
-            ensure!(status.warnings.len() == 2 && api.host_rollback(host).await.is_err());
+            ensure!(warnings(&status) == 2 && api.host_rollback(host).await.is_err());
 
             refuses_bad_images(&api, host).await?;
 
@@ -398,7 +398,7 @@ fn a_live_update_keeps_the_guest_and_survives_a_power_cut() -> Result<()> {
         let status = settled(&api, host, |status| status.previous.is_some()).await?;
         ensure!(status.running == "99" && status.booted.is_none());
         ensure!(status.previous == Some(first) && status.platform == platform);
-        ensure!(is_sealed(&status) && status.warnings.is_empty());
+        ensure!(is_sealed(&status) && warnings(&status) == 0);
         let console = lab.appliance()?.machine.serial().text();
         ensure!(!console.contains("Enter the recovery key"));
         Ok(())
@@ -470,6 +470,12 @@ fn a_released_host_updates_and_resumes_its_suspended_vm() -> Result<()> {
         );
         Ok(())
     })
+}
+
+/// Counts the warnings that any build would have.
+fn warnings(status: &api::boot::HostBoot) -> usize {
+    let all = status.warnings.iter();
+    all.filter(|it| !it.starts_with("test build")).count()
 }
 
 fn bytes_written(appliance: &mut Appliance) -> Result<u64> {

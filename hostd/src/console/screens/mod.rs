@@ -94,6 +94,7 @@ fn title_line(state: &State) -> Line<'static> {
         title += &format!(" {}", system.version);
         title.extend(system.hostname.iter().map(|name| format!(" · {name}")));
     }
+    title.extend(crate::host::test_build_warning().map(|it| format!(" · {it}")));
     title.into()
 }
 
