@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use api::ErrorCode;
 use api::client::Client;
 use api::users::Secret;
+use api::vms::VmPhase;
 use hostd::vms::Launcher as _;
 use hostd_dev::{DevHost, ON_TRIAL};
 use hostd_state::State;
@@ -17,8 +18,8 @@ use hostd_state::apply::invariants;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::feature::FLOOR;
 use tempfile::TempDir;
+use uuid::Uuid;
 
-use crate::TIMEOUT;
 use crate::support::retry;
 
 const HOST: &str = "host";
@@ -95,9 +96,15 @@ async fn assert_starts(
     name: &str,
     writes: &[(usize, u8)],
 ) -> Result<()> {
-    api.task_wait(api.vm_start(name).await?.task, TIMEOUT)
-        .await?;
-    let vm = api.vm_get(name).await?;
+    if api.vm_get(name).await?.phase == VmPhase::Stopped {
+        api.vm_start(name).await?;
+    }
+    let vm = retry(async || {
+        let vm = api.vm_get(name).await?;
+        ensure!(vm.phase == VmPhase::Running, "{vm:?}");
+        Ok(vm)
+    })
+    .await?;
     let (mut expected, mut found) = (vec![1; 1 << 20], vec![0; 1 << 20]);
     for (offset, byte) in writes {
         expected[*offset..][..65536].fill(*byte);
@@ -108,16 +115,41 @@ async fn assert_starts(
     Ok(())
 }
 
+/// The files of 0.1.0 were recorded apart from its log, under other IDs. This gives the VM `memory`
+/// copies of them, and leaves the originals as files that the state does not know.
+fn copy_files_of_first_release(disk: &Disk) -> Result<()> {
+    let path =
+        |folder, id, suffix| disk.path(&format!("data/{folder}/{}{suffix}", Uuid::from_u128(id)));
+    for (folder, from, to, suffix) in [
+        ("images", 1, 0x20, ""),
+        ("images", 1, 0x21, ""),
+        ("volumes", 2, 0x44, ".raw"),
+        ("volumes", 2, 0x44, ".1.qcow2"),
+    ] {
+        fs::copy(path(folder, from, suffix), path(folder, to, suffix))?;
+    }
+    Ok(())
+}
+
 async fn opens_whole(release: &str) -> Result<()> {
     for raft in ["raft-log", "raft-snapshot"] {
         println!("{release} {raft}");
         let disk = Disk::unpack(release, raft).await?;
+        let mut vms = vec![
+            ("layers", vec![(4096, 2), (67584, 3)]),
+            ("linked", vec![(8192, 4)]),
+        ];
+        if release == "c59b34e" {
+            copy_files_of_first_release(&disk)?;
+            vms = vec![("memory", vec![(4096, 2)])];
+        }
         let before = disk.files()?;
         let (mut host, api) = disk.boot().await?;
         let is_current = || Ok(host.read_state(State::level)? == LEVEL);
         eventually("the level is raised", is_current).await?;
-        assert_starts(&host, &api, "layers", &[(4096, 2), (67584, 3)]).await?;
-        assert_starts(&host, &api, "linked", &[(8192, 4)]).await?;
+        for (name, writes) in vms {
+            assert_starts(&host, &api, name, &writes).await?;
+        }
         assert_eq!(host.read_state(invariants::violations)?, [""; 0]);
         host.stop();
         let after = disk.files()?;
