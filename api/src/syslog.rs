@@ -68,6 +68,15 @@ pub struct SyslogSettings {
 }
 
 impl SyslogSettings {
+    /// The settings as replies show them. [`Syslog::framing`] has the framing.
+    #[must_use]
+    pub fn for_reply(self) -> Self {
+        Self {
+            framing: None,
+            ..self
+        }
+    }
+
     /// The configured port, or the transport's standard port.
     pub fn effective_port(&self) -> u16 {
         self.port.unwrap_or(match self.transport {

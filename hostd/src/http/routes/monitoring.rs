@@ -91,7 +91,7 @@ pub(super) async fn syslog_set(call: Call) -> Result<Reply, ApiError> {
         settings: Some(settings.clone()),
     };
     let (revision, _) = call.propose(&settings.server, command).await?;
-    Reply::json(&settings, revision)
+    Reply::json(&settings.for_reply(), revision)
 }
 
 pub(super) async fn syslog_delete(call: Call) -> Result<Reply, ApiError> {

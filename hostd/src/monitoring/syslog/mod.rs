@@ -94,7 +94,7 @@ impl Monitor {
             };
             let settings = forwarding.settings.as_ref();
             let syslog = Syslog {
-                settings: settings.cloned(),
+                settings: settings.cloned().map(SyslogSettings::for_reply),
                 framing: settings.and_then(|it| it.framing).unwrap_or_default(),
                 audit_pending: pending as u64,
                 audit_dropped: forwarding.audit_dropped,
