@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use vmm::control::{Answer, Operation};
+use vmm::control::{Answer, Operation, RefusalCode};
 
 use super::PLUG_WITHIN;
 use crate::control::{ControlError, ask_with};
@@ -20,8 +20,16 @@ pub(super) async fn update_nic(control: &Path, nic: &PlannedNic) -> Result<Answe
         receive: config.receive_limits,
         transmit: config.transmit_limits,
     };
-    ask_with(control, link, &[], PLUG_WITHIN).await?;
-    ask_with(control, limit, &[], PLUG_WITHIN).await
+    ask_with(control, limit, &[], PLUG_WITHIN).await?;
+    match ask_with(control, link, &[], PLUG_WITHIN).await {
+        // A process that does not know the request has all its NICs connected.
+        Err(ControlError::Refused(refusal))
+            if refusal.code == RefusalCode::Malformed && !nic.disconnected =>
+        {
+            Ok(Answer::Done)
+        }
+        outcome => outcome,
+    }
 }
 
 #[cfg(test)]
@@ -76,19 +84,18 @@ mod tests {
         for disconnected in [false, true] {
             let (outcome, requests) = update(&nic(disconnected), false).await;
             outcome.unwrap();
-            assert_eq!(requests[1]["limit_nic"]["nic"], ID);
+            assert_eq!(requests[0]["limit_nic"]["nic"], ID);
             let link = json!({"set_link": {"nic": ID, "connected": !disconnected}});
-            assert_eq!(requests[0], link);
+            assert_eq!(requests[1..], [link]);
         }
     }
 
     #[tokio::test]
-    async fn a_process_without_link_states_refuses_and_changes_nothing() {
-        let (Err(ControlError::Refused(refusal)), requests) = update(&nic(false), true).await
-        else {
-            panic!("the update was not refused");
+    async fn an_older_process_takes_limits_but_fails_to_disconnect() {
+        update(&nic(false), true).await.0.unwrap();
+        let Err(ControlError::Refused(refusal)) = update(&nic(true), true).await.0 else {
+            panic!("the disconnect was not refused");
         };
         assert_eq!(outdated(&refusal).unwrap().code, "vmm_outdated");
-        assert_eq!(requests.len(), 1);
     }
 }
