@@ -2,17 +2,21 @@
 //! them out.
 
 use api::endpoints::{self, Info};
+use api::monitoring::Alert;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
 
 use super::context::Context;
+use crate::monitoring::alerts::cluster_outdated;
 
-/// What it takes to update the remaining hosts or to go back, besides signing in.
-static ALLOWED: [&Info; 13] = [
+/// What it takes to back up the configuration, stop guests, update the remaining hosts or go back.
+static ALLOWED: [&Info; 17] = [
     &endpoints::backup_create.info,
+    &endpoints::cluster_key_export.info,
     &endpoints::cluster_update_pause.info,
     &endpoints::cluster_update_resume.info,
     &endpoints::console_unlock.info,
+    &endpoints::host_disks_unlock.info,
     &endpoints::host_maintenance_set.info,
     &endpoints::host_power.info,
     &endpoints::host_recovery_key.info,
@@ -22,6 +26,8 @@ static ALLOWED: [&Info; 13] = [
     &endpoints::host_update_activate.info,
     &endpoints::system_power.info,
     &endpoints::task_cancel.info,
+    &endpoints::vm_kill.info,
+    &endpoints::vm_stop.info,
 ];
 
 pub(super) async fn admit(context: &Context, endpoint: &Info) -> Result<(), ApiError> {
@@ -41,11 +47,6 @@ pub(super) async fn admit(context: &Context, endpoint: &Info) -> Result<(), ApiE
     if cluster.linearizable().await.is_err() || !cluster.read(State::is_below_floor) {
         return Ok(());
     }
-    Err(ApiError::new(
-        ErrorCode::NotReady,
-        "the cluster's state is from a version before 0.6.0, and is read-only until all hosts are \
-         updated and have passed their trial",
-        "run `lqx host update` for each remaining host and reboot it, or remove the host if it is \
-         gone for good",
-    ))
+    let Alert { message, hint, .. } = cluster_outdated();
+    Err(ApiError::new(ErrorCode::NotReady, message, hint))
 }

@@ -83,6 +83,7 @@ pub(super) fn evaluate(
     alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
     alerts.extend(failover_capacity(state));
     alerts.extend(super::protections::alerts(state));
+    alerts.extend(state.is_below_floor().then(cluster_outdated));
     alerts.extend(state.awaits_confirmation().then(unconfirmed_restore));
     alerts
         .extend((state.hosts()).filter_map(|host| super::memory_tier::failure_alert(state, host)));
@@ -98,6 +99,15 @@ pub(super) fn evaluate(
     alerts.extend(super::network::dhcp_alert(state));
     alerts.sort_by_key(|alert| alert.severity);
     alerts
+}
+
+/// The cluster's level is below the floor.
+pub(crate) fn cluster_outdated() -> Alert {
+    let message = "the cluster's state is from a version before 0.6.0; updated hosts start no VM and \
+                   refuse changes until all hosts are updated and have passed their trial";
+    let hint = "run `lqx host update` and `lqx host reboot` for each older host, or remove one that is \
+                gone; `lqx host boot-status HOST` shows the trial";
+    alert("cluster_outdated", Critical, message.to_owned(), hint)
 }
 
 fn quorum(reachable: usize, voters: usize) -> Option<Alert> {

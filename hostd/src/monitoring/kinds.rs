@@ -6,6 +6,7 @@ const BUILT_IN: &str = "\
     address_conflict backup_boot_test_failed backup_catalog_nearly_full backup_damaged \
     backup_failed backup_missed backup_missing backup_target_failed bmc_log_full \
     bmc_unresponsive certificate_expiring clock_skew clock_unsynchronized clock_wrong \
+    cluster_outdated \
     configuration_backup_old disk_failing disk_unresponsive disk_warning failover_capacity_short \
     failover_not_in_effect fan_failing fan_warning guest_may_be_frozen hardware_failing \
     hardware_warning host_crashed host_down host_kernel_error hosts_use_dhcp \

@@ -189,6 +189,8 @@ async fn below_the_floor_a_host_on_trial_only_reads() -> Result<()> {
         let refused = api.vm_start("layers").await.unwrap_err();
         assert_eq!(refused.code(), Some(ErrorCode::NotReady));
         assert!(refused.to_string().contains("before 0.6.0"), "{refused}");
+        let alerts = api.alert_list().await?.items;
+        assert!(alerts.iter().any(|it| it.kind == "cluster_outdated"));
         // The routes of an update stay open.
         let maintenance = serde_json::from_str(r#"{"on": false}"#)?;
         api.host_maintenance_set("dev-1", &maintenance).await?;

@@ -66,7 +66,7 @@ impl State {
                 "the request uses a feature that some hosts do not support yet (host versions: {})",
                 versions.join(", ")
             ),
-            "update the older hosts",
+            "update the older hosts, and wait until they have passed their trial",
         ))
     }
 }

@@ -58,7 +58,7 @@ pub enum ScheduleChange {
     },
     /// Deletes the snapshots that are due, and continues the runs.
     Advance,
-    /// Takes a snapshot that expires.
+    /// Takes a snapshot, which can expire.
     Take {
         vm: VmId,
         task: TaskId,
