@@ -28,15 +28,16 @@ use futures_util::future::BoxFuture;
 use hostd::auth::{Auth, AuthConfig, HashCost};
 use hostd::cluster::{Cluster, ClusterConfig, Founding};
 use hostd::fake;
-use hostd::http::{
-    Context, HostNames, Limits, ServerConfig, SystemApi, TlsIdentity, Upload, VmProcesses, serve,
-};
+use hostd::host::SystemApi;
+use hostd::http::{Context, HostNames, Limits, ServerConfig, TlsIdentity, serve};
 use hostd::install::fetch::hex;
 use hostd::metrics::Metrics;
 use hostd::peers::Peers;
 use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd::storage::images::FileImages;
+use hostd::vms::VmProcesses;
 use hostd_state::{Command, Meta};
+use hostd_sys::Upload;
 use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::http2::{self, SendRequest};

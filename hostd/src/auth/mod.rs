@@ -5,10 +5,9 @@
 //! (`setup`). What a caller may do is decided in one place: `policy`. What they did is kept: `audit`.
 
 pub mod audit;
+pub(crate) mod byte_order_mark;
 pub mod offline_reset;
 pub mod password;
-pub use hostd_cluster::origin as peer;
-pub(crate) mod byte_order_mark;
 pub mod policy;
 pub mod providers;
 pub mod setup;
@@ -27,8 +26,8 @@ use api::users::Role;
 use hostd_state::transitions::totp::TotpProof;
 use serde::{Deserialize, Serialize};
 
+pub use hostd_cluster::origin::From;
 pub use password::{HashCost, Passwords, long_enough};
-pub use peer::From;
 pub use setup::SetupToken;
 pub use throttle::Throttle;
 

@@ -28,7 +28,7 @@ use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::host::Roots;
-pub use crate::host::meter;
+use crate::host::meter;
 use crate::loops::{Pacer, table};
 use crate::peers::OtherHosts;
 

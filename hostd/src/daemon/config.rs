@@ -10,11 +10,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::{Roots, SystemApi};
-use crate::http::VmProcesses;
 use crate::network::address::ManagementState;
 use crate::outbound::download::Loopback;
 use crate::storage::convert::Converter;
 use crate::storage::mounts::Mounts;
+use hostd_vms::VmProcesses;
 
 /// The paths, hardware description and timings of one host.
 #[derive(Debug)]

@@ -13,13 +13,18 @@ use tokio::net::UnixStream;
 
 use super::{Base, consoles, end_when_init_asks, join, local_socket};
 use crate::auth::{Auth, AuthConfig};
+use crate::host::SystemApi;
 use crate::host::power::Power;
 use crate::host::system::Machine;
-use crate::http::hands::{NotReceived, Promise};
-use crate::http::{self, Context, ImageStore, ServerConfig, SystemApi, Upload, VmProcesses};
+use crate::http::{self, Context, ServerConfig};
 use crate::install::{Environment, Installer, search};
 use crate::metrics::Metrics;
 use crate::network::address::Management;
+use hostd_storage::ImageStore;
+use hostd_storage::NotReceived;
+use hostd_storage::Promise;
+use hostd_sys::Upload;
+use hostd_vms::VmProcesses;
 
 pub(super) async fn run(base: &Base) -> Result<()> {
     crate::boot::encryption::end_unsealing(&base.roots);

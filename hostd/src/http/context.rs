@@ -1,4 +1,4 @@
-//! What all handlers share: the cluster, this machine's hands, and what proves callers.
+//! What all handlers share: the cluster, this machine's backends, and what proves callers.
 
 use std::sync::Arc;
 
@@ -9,11 +9,12 @@ use api::{ApiError, ErrorCode};
 use hostd_state::State;
 use hostd_sys::background::Loops;
 
-use super::hands::{ImageStore, InstallerApi, OtherHosts, SystemApi, VmProcesses};
 use super::tls::TlsIdentity;
 use crate::auth::Auth;
 use crate::balancing::Balancer;
 use crate::cluster::Cluster;
+use crate::host::InstallerApi;
+use crate::host::SystemApi;
 use crate::host::options::Options;
 use crate::imports::Imports;
 use crate::joining::Joining;
@@ -24,6 +25,9 @@ use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
 use crate::protection::vm_backups::sites::SiteServer;
 use crate::replicated::Replicator;
+use hostd_cluster::peers::OtherHosts;
+use hostd_storage::ImageStore;
+use hostd_vms::VmProcesses;
 
 /// Shared by all handlers.
 pub struct Context {

@@ -3,7 +3,7 @@
 //! A connection comes in at `server`, a request goes through `dispatch` (who, may they, is it well formed), a handler
 //! in `routes` turns it into a question to the state or a command, and the reply goes out. No meaning of its own lives
 //! here: what may be done is decided in `hostd-state`, who may do it in `auth`, and nothing here touches the machine
-//! but through `hands`.
+//! but through the backends in its `Context`.
 
 pub mod server;
 pub use hostd_cluster::tls;
@@ -17,7 +17,6 @@ pub mod context;
 mod dispatch;
 pub(crate) mod elsewhere;
 pub mod error;
-pub mod hands;
 mod listing;
 mod noun;
 mod peer_images;
@@ -37,7 +36,6 @@ mod screenshot;
 mod stream;
 
 pub use context::{Context, Services};
-pub use hands::{Dump, ImageStore, InstallerApi, OtherHosts, SystemApi, Upload, VmProcesses};
 pub use routes::router;
 pub use server::{Limits, ServerConfig, serve};
 pub use tls::{HostNames, TlsIdentity};

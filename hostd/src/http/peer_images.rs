@@ -8,7 +8,8 @@ use futures_util::future::BoxFuture;
 use hostd_storage::{ImageSource, IntoImageSource};
 
 use super::elsewhere::asked_by_host;
-use super::{OtherHosts, Upload};
+use hostd_cluster::peers::OtherHosts;
+use hostd_sys::Upload;
 
 /// An [`ImageSource`] over the peer API.
 #[derive(Debug)]

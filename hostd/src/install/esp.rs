@@ -11,7 +11,7 @@
 use std::io;
 
 use super::disk::Disk;
-use super::fat::{Entry, Fat, FatError, Layout, Width, short_checksum};
+use crate::host::fat::{Entry, Fat, FatError, Layout, Width, short_checksum};
 use crate::host::read_at::{ReadAt, Window};
 
 /// A file could not be written.

@@ -10,10 +10,10 @@
 
 use std::path::Path;
 
-use super::fat::Fat;
 use super::iso::Iso;
 use crate::host::blocks::Block;
 use crate::host::content::BOOT_FILE;
+use crate::host::fat::Fat;
 use crate::host::read_at::{Device, Pieces, ReadAt, Window};
 use crate::host::uki::Uki;
 use crate::host::{Roots, probe};

@@ -62,7 +62,6 @@ use crate::host::blocks::{self, Block};
 use crate::host::cmdline::Cmdline;
 use crate::host::content::Content;
 use crate::host::discover;
-pub use crate::host::fat;
 use crate::host::inventory;
 use crate::host::power::Power;
 use crate::host::{Roots, kernel_settings, probe, text};

@@ -25,12 +25,12 @@ use uuid::Uuid;
 
 use super::disk::Disk;
 use super::esp::{Esp, EspError};
-use super::fat::{Fat, FatError};
 use super::plan::{Plan, render};
 use crate::boot::encryption::{self, Encryption};
 use crate::config::{CONTRIBUTE_DISKS_FILE, ConfigError};
 use crate::host::Roots;
 use crate::host::content::BOOT_FILE;
+use crate::host::fat::{Fat, FatError};
 use crate::host::loops::LoopDevice;
 use crate::host::partitions::{
     MARK_OFFSET, MIB, Partition, TYPE_DATA, TYPE_ESP, TYPE_STATE, Table, mark,

@@ -34,12 +34,12 @@ use api::system::NetworkSettings;
 use hyper::StatusCode;
 use serde::Deserialize;
 
-use super::fat::Fat;
 use super::fetch::{FetchError, fetch};
 use super::iso::Iso;
 use super::seed_text;
 use crate::host::blocks::Block;
 use crate::host::cmdline::Cmdline;
+use crate::host::fat::Fat;
 use crate::host::read_at::{Device, ReadAt as _};
 use crate::host::{Roots, probe};
 

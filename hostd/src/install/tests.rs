@@ -22,9 +22,9 @@ use api::install::InstallStep;
 use tempfile::TempDir;
 
 use self::fake_machine::FakeMachine;
-use super::fat::Fat;
 use super::*;
 use crate::host::content::{BOOT_FILE, starts};
+use crate::host::fat::Fat;
 use crate::host::partitions::{DISK_LEN_MIN, MIB, TYPE_DATA, TYPE_ESP, TYPE_STATE, Table};
 use crate::host::read_at::{Device, ReadAt, Window};
 use crate::host::uki;

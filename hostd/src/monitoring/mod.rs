@@ -7,7 +7,7 @@
 //! `rules` and silences to the alerts.
 
 mod alert_history;
-mod alerts;
+pub(crate) mod alerts;
 mod backups;
 mod capacity;
 mod clocks;

@@ -17,8 +17,8 @@ use uuid::Uuid;
 
 use super::history::Values;
 use super::{Monitor, contention, lock};
-use crate::balancing::meter;
 use crate::host::Roots;
+use crate::host::meter;
 use crate::loops::Pacer;
 use crate::vms::VmProcesses;
 

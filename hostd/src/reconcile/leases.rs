@@ -15,7 +15,7 @@ use vmm::lease::now_ms;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::Volumes;
 use crate::vms::BackendTypes;
-pub use crate::vms::leases::extended;
+use crate::vms::leases::extended;
 use crate::vms::{Launcher, LocalVm, Phase, VmRequest};
 
 /// How often to look for claims while processes stand here.

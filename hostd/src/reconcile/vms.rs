@@ -2,7 +2,7 @@
 
 mod scheduler;
 
-pub use hostd_vms::steps;
+use hostd_vms::steps;
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -24,13 +24,13 @@ use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::images::ImageFormat;
 use api::units::Percent;
 use api::vms::VmExit;
-use hostd::http::hands::VmProcesses;
 use hostd::network::Leases;
 use hostd::storage::convert::{Found, Job};
 use hostd::storage::convert_process::ConvertProcess;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
 use hostd::storage::{Images, Overlay, Overlays, Source, VolumePlan, Volumes};
+use hostd::vms::VmProcesses;
 use hostd::vms::launch::UID_FIRST;
 use hostd::vms::plan::{Headroom, Linked, PlannedBoot, PlannedDisk, disk_id};
 use hostd::vms::{
@@ -364,7 +364,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     let cpu = hostd::host::cpu::report(&roots).unwrap().profile;
     assert!(cpu.tsc_khz > 0 && cpu.physical_bits >= 36, "{cpu:?}");
     if config.cgroup_root == Some(roots.sys.join("fs/cgroup")) {
-        let host = hostd::balancing::meter::read(&roots).unwrap();
+        let host = hostd::host::meter::read(&roots).unwrap();
         let used = host.vms[&vm];
         println!("measured: {host:?}");
         assert!((1..=host.cpu_us).contains(&used.cpu_us), "{host:?}");

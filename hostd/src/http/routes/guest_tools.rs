@@ -15,8 +15,9 @@ use sha2::{Digest, Sha256};
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::{internal, not_found};
-use crate::http::hands::{NotReceived, Promise};
 use crate::storage::convert::Found;
+use hostd_storage::NotReceived;
+use hostd_storage::Promise;
 
 pub(super) async fn guest_tools_create(mut call: Call) -> Result<Reply, ApiError> {
     // The image's name makes this request idempotent, and one key cannot cover two commands.

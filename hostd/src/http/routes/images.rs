@@ -23,9 +23,11 @@ use tokio_util::io::ReaderStream;
 use crate::cluster::Cluster;
 use crate::http::call::{Call, Reply};
 use crate::http::error::{bad_request, internal, not_found};
-use crate::http::hands::{NotReceived, Promise, Upload};
 use crate::outbound::download::Source;
 use crate::storage::convert::Found;
+use hostd_storage::NotReceived;
+use hostd_storage::Promise;
+use hostd_sys::Upload;
 
 /// Bytes read at once to be sent.
 const CHUNK_LEN: usize = 256 * 1024;

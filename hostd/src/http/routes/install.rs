@@ -5,9 +5,9 @@ use std::sync::Arc;
 use api::ApiError;
 use api::install::InstallRequest;
 
+use crate::host::InstallerApi;
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
-use crate::http::hands::InstallerApi;
 
 fn installer(call: &Call) -> Result<Arc<dyn InstallerApi>, ApiError> {
     let installer = call.context.installer.clone();

@@ -24,20 +24,23 @@ use hostd::auth::{Auth, AuthConfig, From, HashCost};
 use hostd::balancing::Balancer;
 use hostd::cluster::{Cluster, ClusterConfig, Founding};
 use hostd::fake::{FakeLauncher, FakeLinks, FakeVolumes, OpenConverter};
+use hostd::host::InstallerApi;
 use hostd::host::Roots;
+use hostd::host::SystemApi;
 use hostd::host::options::Options;
-use hostd::http::{
-    Context, Dump, HostNames, InstallerApi, Limits, OtherHosts, ServerConfig, Services, SystemApi,
-    TlsIdentity, Upload, VmProcesses, serve,
-};
+use hostd::http::{Context, HostNames, Limits, ServerConfig, Services, TlsIdentity, serve};
 use hostd::joining::{Joiner, Joining, Neighbours, Pace};
 use hostd::metrics::Metrics;
+use hostd::peers::OtherHosts;
 use hostd::peers::Peers;
 use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd::storage::images::FileImages;
+use hostd::vms::Dump;
+use hostd::vms::VmProcesses;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
+use hostd_sys::Upload;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response, client::conn::http1 as dial, server::conn::http1 as answer};
