@@ -1,13 +1,19 @@
 //! Refuses writes while the cluster's level is below the floor, where no reconciler would carry
 //! them out.
 
+use std::time::Duration;
+
 use api::endpoints::{self, Info};
 use api::monitoring::Alert;
 use api::{ApiError, ErrorCode};
 use hostd_state::State;
+use tokio::time::timeout;
 
 use super::context::Context;
 use crate::monitoring::alerts::cluster_outdated;
+
+/// The raise follows the last trial, or the restore of an old configuration, within this time.
+const RAISE_WITHIN: Duration = Duration::from_secs(5);
 
 /// What it takes to back up the configuration, stop guests, update the remaining hosts or go back.
 static ALLOWED: [&Info; 17] = [
@@ -44,7 +50,15 @@ pub(super) async fn admit(context: &Context, endpoint: &Info) -> Result<(), ApiE
     }
     // This host's state may only be behind. Without quorum nothing can be committed anyway, and the
     // requests that repair the network or recover the cluster must pass.
-    if cluster.linearizable().await.is_err() || !cluster.read(State::is_below_floor) {
+    if cluster.linearizable().await.is_err() {
+        return Ok(());
+    }
+    let mut changes = cluster.watch();
+    let raised = changes.wait_for(|_| !cluster.read(State::is_below_floor));
+    if timeout(RAISE_WITHIN, raised)
+        .await
+        .is_ok_and(|it| it.is_ok())
+    {
         return Ok(());
     }
     let Alert { message, hint, .. } = cluster_outdated();
