@@ -14,6 +14,12 @@ const RELEASED: &str = include_str!("../../../compat/b61f664f/lqx-commands.txt")
 /// Each has its upgrade step in the changelog.
 const REMOVED: [&str; 1] = ["lqx cluster update: --client-driven "];
 
+fn released() -> String {
+    // `vm upgrade-machine` defaults to the latest machine type.
+    let latest = format!("default={}", api::vms::MachineType::LATEST.as_str());
+    RELEASED.replace("default=q35-lqx-4", &latest)
+}
+
 /// The spellings of an option, or the position and meaning of a positional argument.
 fn spellings(arg: &Arg) -> Vec<String> {
     let longs = arg
@@ -93,10 +99,7 @@ fn broken(mut root: Command, recorded: &str) -> Vec<&str> {
 
 #[test]
 fn every_released_command_and_flag_is_still_accepted() {
-    // `vm upgrade-machine` defaults to the latest machine type.
-    let latest = format!("default={}", api::vms::MachineType::LATEST.as_str());
-    let recorded = RELEASED.replace("default=q35-lqx-4", &latest);
-    assert_eq!(broken(tree(), &recorded), [""; 0]);
+    assert_eq!(broken(tree(), &released()), [""; 0]);
 }
 
 #[test]
@@ -112,7 +115,8 @@ fn a_removed_command_a_changed_flag_and_a_new_requirement_are_detected() {
         .mut_subcommand("version", |command| {
             command.arg(Arg::new("new").required(true))
         });
-    let lines = broken(changed, RELEASED).into_iter();
+    let recorded = released();
+    let lines = broken(changed, &recorded).into_iter();
     let commands = BTreeSet::from_iter(lines.filter_map(|it| it.split([' ', ':']).nth(1)));
     assert_eq!(commands, ["events", "login", "logout", "version"].into());
 }

@@ -495,14 +495,20 @@ async fn a_deaf_guest_is_ended_when_its_time_is_over() {
     world.settle().await;
     world.hands.launcher.deaf(true);
     let (vm, task) = (world.vm, TaskId::mint());
-    let deadline = Millis(Millis::now().0 + 2000);
+    let deadline = Millis(Millis::now().0 + 500);
     world.agreed.apply(Command::VmStop { vm, task, deadline });
     world.settle().await;
     assert_eq!(world.phase(), VmPhase::Stopping);
     assert_eq!(world.process(), Some((1, Phase::Running)));
-    while Millis::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    // A running reconciler counts the time from when it sees the request.
+    let reconcilers = world.spawn();
+    let mut changes = world.agreed.watch();
+    let stopped = changes.wait_for(|_| world.phase() == VmPhase::Stopped);
+    tokio::time::timeout(Duration::from_secs(30), stopped)
+        .await
+        .unwrap()
+        .unwrap();
+    reconcilers.shutdown().await;
     world.settle().await;
     assert_eq!(world.phase(), VmPhase::Stopped);
     assert_eq!(world.process(), None);

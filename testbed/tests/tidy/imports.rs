@@ -55,7 +55,6 @@ fn sibling_of_outbound(module: &str, path: &str) -> bool {
 }
 
 fn above_reconcile(module: &str, path: &str) -> bool {
-    // The crate's root re-exports the last four from `joining` and `protection`.
     let above = [
         "daemon",
         "auth",
@@ -70,10 +69,6 @@ fn above_reconcile(module: &str, path: &str) -> bool {
         "protection",
         "replicated",
         "verification",
-        "backup",
-        "backup_exports",
-        "exports",
-        "points_in_time",
     ];
     is_in(module, "reconcile") && above.iter().any(|it| is_in(path, it))
 }

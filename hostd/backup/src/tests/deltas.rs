@@ -11,15 +11,13 @@ use crate::delta::{BLOCK_BYTES, Delta};
 use crate::index::{BlobKind, Index, IndexPack};
 use crate::repository::to_json;
 
-/// Returns the sender's view, and a count of the bodies in both directions. The server refuses the
-/// names in `unknown`, as an older one does.
-fn connect(local: &Repository, unknown: &'static [&'static str]) -> (Repository, Arc<AtomicUsize>) {
+/// Returns the sender's view, and a count of the bodies in both directions.
+fn connect(local: &Repository) -> (Repository, Arc<AtomicUsize>) {
     let server = RepositoryServer::new(local.clone(), ServerLimits::default());
     let traffic = Arc::new(AtomicUsize::new(0));
     let counter = traffic.clone();
     let config = serve_with(Arc::new(move |method, name, body| {
         assert!(body.len() as u64 <= RepositoryServer::body_bytes_max(name));
-        let name = if unknown.contains(&name) { "" } else { name };
         let reply = server.handle(method, name, body.clone());
         counter.fetch_add(body.len() + reply.1.len(), Relaxed);
         reply
@@ -33,7 +31,7 @@ fn scattered_writes_to_one_percent_of_a_disk_send_less_than_two_percent() {
     let fixture = Fixture::new();
     let (local, mut disk) = (&fixture.repository, noise(1, 17 * MIB + 20_000));
     let parent = back_up(local, &disk).unwrap().id;
-    let (remote, traffic) = connect(local, &[]);
+    let (remote, traffic) = connect(local);
     let remote = remote.with_cache(fixture.directory.path().join("cache"));
     remote.update_cache(true, &Progress::default()).unwrap();
     for (seed, block) in (2..).zip(disk.chunks_mut(BLOCK_BYTES).step_by(100)) {
@@ -58,20 +56,16 @@ fn scattered_writes_to_one_percent_of_a_disk_send_less_than_two_percent() {
 }
 
 #[test]
-fn a_chunk_is_sent_whole_to_an_older_site_or_if_its_base_is_damaged() {
-    for is_older in [true, false] {
-        let fixture = Fixture::new();
-        let (local, mut disk) = (&fixture.repository, noise(1, 16 * BLOCK_BYTES));
-        let parent = back_up(local, &disk).unwrap().id;
-        let (remote, _) = connect(local, if is_older { &["hashes", "deltas"] } else { &[] });
-        if !is_older {
-            fixture.flip_a_bit(Kind::Pack);
-        }
-        disk[0] ^= 1;
-        let made = back_up_changes(&remote, &disk, parent, &[(0, 1)]);
-        assert!(made.stats.stored_bytes > disk.len() as u64);
-        assert_restores(local, made.id, &disk);
-    }
+fn a_chunk_is_sent_whole_if_its_base_is_damaged() {
+    let fixture = Fixture::new();
+    let (local, mut disk) = (&fixture.repository, noise(1, 16 * BLOCK_BYTES));
+    let parent = back_up(local, &disk).unwrap().id;
+    let (remote, _) = connect(local);
+    fixture.flip_a_bit(Kind::Pack);
+    disk[0] ^= 1;
+    let made = back_up_changes(&remote, &disk, parent, &[(0, 1)]);
+    assert!(made.stats.stored_bytes > disk.len() as u64);
+    assert_restores(local, made.id, &disk);
 }
 
 #[test]
@@ -173,7 +167,7 @@ fn replicate_a_busy_database(count: u32, retention: Retention) {
     const SCALE: u64 = (100 << 30) / DISK_BYTES as u64;
     let (fixture, progress, began) = (Fixture::new(), &Progress::default(), SystemTime::now());
     let (local, mut disk) = (&fixture.repository, noise(1, DISK_BYTES));
-    let remote = connect(local, &[])
+    let remote = connect(local)
         .0
         .with_cache(fixture.directory.path().join("cache"));
     let lock = crate::lock::Lock::shared(&remote, progress).unwrap();

@@ -1,25 +1,26 @@
 //! The complete daemon on the disk of each release. See `compat/README.md`.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::net::TcpListener;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 use api::ErrorCode;
 use api::client::Client;
-use api::users::Secret;
-use api::vms::VmPhase;
 use hostd::vms::Launcher as _;
 use hostd_dev::{DevHost, ON_TRIAL};
 use hostd_state::State;
 use hostd_state::apply::invariants;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::feature::FLOOR;
+use serde_json::{from_value, json};
 use tempfile::TempDir;
 use uuid::Uuid;
 
+use crate::TIMEOUT;
 use crate::support::retry;
 
 const HOST: &str = "host";
@@ -83,9 +84,10 @@ impl Disk {
     async fn boot(&self) -> Result<(DevHost, Client)> {
         let host = DevHost::start(self.root.path(), HOST, None).await?;
         eventually("the host has registered", || host.has_reported_boot()).await?;
-        let token = Secret(format!("lqx_{}", "a".repeat(43)));
-        let api = Client::https(&host.address.to_string(), host.fingerprint)?.with_token(token);
-        Ok((host, api))
+        let api = Client::https(&host.address.to_string(), host.fingerprint)?;
+        let sign_in = json!({"name": "admin", "password": "compatibility fixture"});
+        let session = api.session_create(&from_value(sign_in)?).await?;
+        Ok((host, api.with_token(session.secret)))
     }
 }
 
@@ -96,15 +98,9 @@ async fn assert_starts(
     name: &str,
     writes: &[(usize, u8)],
 ) -> Result<()> {
-    if api.vm_get(name).await?.phase == VmPhase::Stopped {
-        api.vm_start(name).await?;
-    }
-    let vm = retry(async || {
-        let vm = api.vm_get(name).await?;
-        ensure!(vm.phase == VmPhase::Running, "{vm:?}");
-        Ok(vm)
-    })
-    .await?;
+    api.task_wait(api.vm_start(name).await?.task, TIMEOUT)
+        .await?;
+    let vm = api.vm_get(name).await?;
     let (mut expected, mut found) = (vec![1; 1 << 20], vec![0; 1 << 20]);
     for (offset, byte) in writes {
         expected[*offset..][..65536].fill(*byte);
@@ -128,6 +124,15 @@ fn copy_files_of_first_release(disk: &Disk) -> Result<()> {
     ] {
         fs::copy(path(folder, from, suffix), path(folder, to, suffix))?;
     }
+    // The log's volume is larger. A qcow2 header has the size at offset 24.
+    let open = |suffix| {
+        File::options()
+            .write(true)
+            .open(path("volumes", 0x44, suffix))
+    };
+    let size: u64 = 128 << 20;
+    open(".raw")?.set_len(size)?;
+    open(".1.qcow2")?.write_all_at(&size.to_be_bytes(), 24)?;
     Ok(())
 }
 
@@ -145,9 +150,25 @@ async fn opens_whole(release: &str) -> Result<()> {
         }
         let before = disk.files()?;
         let (mut host, api) = disk.boot().await?;
+        // The snapshots were recorded with further hosts, which would hold the level back.
+        let own = api.system_get().await?.host;
+        for other in api
+            .host_list()
+            .await?
+            .items
+            .iter()
+            .filter(|it| Some(it.id) != own)
+        {
+            retry(async || Ok(api.host_remove(other.id, true).await?)).await?;
+        }
         let is_current = || Ok(host.read_state(State::level)? == LEVEL);
         eventually("the level is raised", is_current).await?;
         for (name, writes) in vms {
+            // The log of 0.1.0 ends while its VM resumes from memory that was not recorded.
+            if release == "c59b34e" {
+                api.task_wait(api.vm_kill(name).await?.task, TIMEOUT)
+                    .await?;
+            }
             assert_starts(&host, &api, name, &writes).await?;
         }
         assert_eq!(host.read_state(invariants::violations)?, [""; 0]);
@@ -192,7 +213,7 @@ async fn below_the_floor_a_host_on_trial_only_reads() -> Result<()> {
         let alerts = api.alert_list().await?.items;
         assert!(alerts.iter().any(|it| it.kind == "cluster_outdated"));
         // The routes of an update stay open.
-        let maintenance = serde_json::from_str(r#"{"on": false}"#)?;
+        let maintenance = from_value(json!({"on": false}))?;
         api.host_maintenance_set("dev-1", &maintenance).await?;
 
         let log = || fs::read_to_string(disk.path("hostd.log"));

@@ -453,7 +453,7 @@ fn a_surviving_host_holds_the_local_source_of_a_move_that_may_have_ended() {
 fn a_volume_that_level_4_has_named_as_incomplete_stays_refused() {
     let mut found = marked(DISK, &[0]);
     found.is_incomplete = false;
-    found.name = format!("incomplete-{DISK}");
+    found.name = format!("incomplete-{}", DISK.0.simple());
 
     let mut world = world();
     world.ok(Command::LevelRaise { level: 4 });

@@ -3,9 +3,13 @@
 use api::ids::SiteId;
 use api::units::Millis;
 use hostd_state::Command;
+use hostd_state::jobs::sites::SiteChange;
+use hostd_state::records::feature::FLOOR;
+use hostd_state::records::sites::SiteStatus;
 use serde_json::{Value, from_value, json};
 
 use crate::common::*;
+use crate::site_standby::change;
 
 fn command(change: Value) -> Command {
     let change = from_value(change).unwrap();
@@ -201,4 +205,30 @@ fn unpairing_cancels_transfers_but_never_frees_a_vm_that_was_failed_over() {
     world.ok(protect(site, json!({"vms": [WEB]})));
     peer_reports(world, site, "recovered", Value::Null);
     assert_refused(world, unpair(site), "failed over");
+}
+
+#[test]
+fn no_point_is_sent_to_a_site_below_the_floor() {
+    let mut world = world();
+    let id = paired(&mut world, "dr");
+    let site = world.state.site(id).unwrap().clone();
+    for (level, is_refused) in [(None, true), (Some(FLOOR - 1), true), (Some(FLOOR), false)] {
+        let status = SiteStatus {
+            is_pruning: false,
+            level,
+            vms: Vec::new(),
+        };
+        let asked_revision = world.state.revision();
+        change(
+            &mut world,
+            SiteChange::Status {
+                site: id,
+                asked_revision,
+                status,
+            },
+        );
+        let refusal = world.state.check_site_version(site.outbound).err();
+        assert_eq!(refusal.is_some(), is_refused);
+        assert_eq!(world.state.check_site_version(site.inbound), Ok(()));
+    }
 }

@@ -17,7 +17,6 @@ use hostd_state::jobs::backups::*;
 use hostd_state::jobs::exports::Subject;
 use hostd_state::jobs::sites::*;
 use hostd_state::records::backups::*;
-use hostd_state::records::feature::FLOOR;
 use hostd_state::records::sites::*;
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::transitions::volumes::on_demand::CopyReport;
@@ -195,29 +194,6 @@ fn offer(world: &mut World, keys: &[VmId], number: u64) {
         },
     };
     change(world, status);
-}
-
-#[test]
-fn no_point_is_sent_to_a_site_below_the_floor() {
-    let mut world = paired(World::furnished());
-    let site = world.state.site(SITE).unwrap().clone();
-    for (level, is_refused) in [(None, true), (Some(FLOOR - 1), true), (Some(FLOOR), false)] {
-        let status = SiteChange::Status {
-            site: SITE,
-            asked_revision: world.state.revision(),
-            status: SiteStatus {
-                is_pruning: false,
-                level,
-                vms: Vec::new(),
-            },
-        };
-        change(&mut world, status);
-        assert_eq!(
-            world.state.check_site_version(site.outbound).is_err(),
-            is_refused
-        );
-        assert_eq!(world.state.check_site_version(site.inbound), Ok(()));
-    }
 }
 
 fn receive(world: &mut World, number: u64, sizes: &[u64]) {

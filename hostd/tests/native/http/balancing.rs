@@ -108,10 +108,7 @@ async fn the_leader_measures_all_hosts_recommends_and_migrates() {
     round(1).await;
     balancer(&busy);
     let notes = admin.balancing_get().await.unwrap().notes.join("\n");
-    assert!(
-        notes.contains("`beta`: the host runs a version without"),
-        "{notes}"
-    );
+    assert!(notes.contains("could not measure host `beta`"), "{notes}");
 
     round(100).await;
     round(400).await;

@@ -45,7 +45,7 @@ impl World {
         vms
     }
 
-    fn spawn(&self) -> Reconcilers {
+    pub(super) fn spawn(&self) -> Reconcilers {
         let hands = HostBackends::new(
             self.hands.launcher.clone(),
             self.hands.volumes.clone(),

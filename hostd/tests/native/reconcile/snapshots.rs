@@ -191,7 +191,7 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
             };
             let head = files().head();
             contents.get_mut(&head).unwrap().insert(roll(8), turn);
-            let now = read(&contents, &files().chain(head));
+            let mut now = read(&contents, &files().chain(head));
             let text = ["a", "b", "c", "d"][roll(4) as usize];
             let act = [Take, Take, Revert, Delete][roll(4) as usize];
             let command = Command::VmSnapshot {
@@ -206,58 +206,61 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
                 refused += 1;
                 continue;
             }
-            let work = || {
+            let next = || {
                 let host = world.host;
                 let wanted = |state: &State| hostd::reconcile::snapshots::wanted(state, host);
-                world.agreed.read(wanted).remove(0)
+                world.agreed.read(wanted).pop()
             };
-            let steps = work().disks.len();
-            let cuts = roll(3);
-            for round in 0..=cuts {
-                // All but the last time the power fails before anybody is told.
-                let done = if round < cuts {
-                    roll(2) as usize * steps
-                } else {
-                    steps
-                };
-                for change in work().disks.iter().take(done) {
-                    match *change {
-                        Change::Create { overlay, .. } => {
-                            contents.entry(overlay.number).or_default();
+            // A deletion can be deferred, and then follows a later request.
+            let mut is_requested = true;
+            while let Some(work) = next() {
+                let steps = work.disks.len();
+                let cuts = roll(3);
+                for round in 0..=cuts {
+                    // All but the last time the power fails before anybody is told.
+                    let done = if round < cuts {
+                        roll(2) as usize * steps
+                    } else {
+                        steps
+                    };
+                    for change in work.disks.iter().take(done) {
+                        match *change {
+                            Change::Create { overlay, .. } => {
+                                contents.entry(overlay.number).or_default();
+                            }
+                            Change::Merge { overlay, into, .. } => {
+                                let above = contents[&overlay.number].clone();
+                                contents.get_mut(&into).unwrap().extend(above);
+                                merged += 1;
+                            }
                         }
-                        Change::Merge { overlay, into, .. } => {
-                            let above = contents[&overlay.number].clone();
-                            contents.get_mut(&into).unwrap().extend(above);
-                            merged += 1;
-                        }
+                    }
+                    let volume = files();
+                    assert_eq!(read(&contents, &volume.chain(volume.head())), now);
+                }
+                let fails = is_requested && roll(5) == 0;
+                let full = Fault::new("no_space", "no space left", "n");
+                world.agreed.apply(Command::VmSnapshotObserved {
+                    vm: world.vm,
+                    task: work.task,
+                    report: match fails {
+                        true => hostd_state::Report::Failed(full),
+                        false => hostd_state::Report::Ready,
+                    },
+                    held: false,
+                });
+                if std::mem::take(&mut is_requested) && !fails {
+                    match act {
+                        Take => drop(kept.insert(text.to_owned(), now.clone())),
+                        Revert => now = kept[text].clone(),
+                        Delete => {}
                     }
                 }
                 let volume = files();
-                assert_eq!(read(&contents, &volume.chain(volume.head())), now);
-            }
-            let fails = roll(5) == 0;
-            let full = Fault::new("no_space", "no space left", "n");
-            world.agreed.apply(Command::VmSnapshotObserved {
-                vm: world.vm,
-                task: work().task,
-                report: match fails {
-                    true => hostd_state::Report::Failed(full),
-                    false => hostd_state::Report::Ready,
-                },
-                held: false,
-            });
-            match act {
-                Take if !fails => drop(kept.insert(text.to_owned(), now.clone())),
-                Delete => drop(kept.remove(text)),
-                Take | Revert => {}
+                contents.retain(|file, _| !volume.is_over(*file));
             }
             let volume = files();
-            contents.retain(|file, _| !volume.is_over(*file));
-            let expected = match act {
-                Revert if !fails => &kept[text],
-                _ => &now,
-            };
-            assert_eq!(read(&contents, &volume.chain(volume.head())), *expected);
+            assert_eq!(read(&contents, &volume.chain(volume.head())), now);
             branches += volume
                 .all()
                 .filter(|file| volume.over(*file).len() > 1)
@@ -265,7 +268,8 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
             let record = world
                 .agreed
                 .read(|state| state.vm(world.vm).cloned().unwrap());
-            for snapshot in record.snapshots.taken.iter().filter(|it| !it.deleting) {
+            for listed in record.snapshots.view().iter().filter(|it| !it.deleting) {
+                let snapshot = record.snapshots.named(&listed.name).unwrap();
                 let chain = volume.chain(snapshot.disks[0].file);
                 assert_eq!(read(&contents, &chain), kept[snapshot.name.as_str()]);
             }
