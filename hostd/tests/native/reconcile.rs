@@ -138,7 +138,7 @@ impl World {
         self.agreed.apply(Command::VmCreate {
             vm: self.vm,
             host: self.host,
-            spec: spec.into(),
+            spec,
             macs,
         });
     }
@@ -591,7 +591,7 @@ async fn a_disc_is_put_into_a_vm_that_runs_and_taken_out() {
     };
     world.agreed.apply(Command::VmUpdate {
         vm: world.vm,
-        update: update.into(),
+        update,
         macs: vec![],
     });
     let iso = ImageId::mint();
@@ -657,7 +657,7 @@ async fn devices_come_and_go_while_a_vm_runs() {
         task
     };
     let nic = |mac: &str| VmChange::AddNic {
-        spec: NicSpec::new(Ref::Id(world.network.0)).into(),
+        spec: NicSpec::new(Ref::Id(world.network.0)),
         mac: mac.to_owned(),
     };
     let macs = || {

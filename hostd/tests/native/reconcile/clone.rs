@@ -22,8 +22,7 @@ impl World {
                 pool: None,
                 local: false,
                 new_disk_identities: false,
-            }
-            .into(),
+            },
             volumes: vec![(volume, TaskId::mint())],
             macs: vec!["02:00:00:00:00:02".into()],
         });
@@ -83,11 +82,7 @@ async fn a_host_that_restarts_copies_anew_and_what_is_copied_waits_for_that() {
     };
     let (vm, host) = (world.vm, world.host);
     let macs = vec![];
-    world.agreed.apply(Command::VmUpdate {
-        vm,
-        update: update.into(),
-        macs,
-    });
+    world.agreed.apply(Command::VmUpdate { vm, update, macs });
     world.agreed.apply(Command::HostBooted {
         host,
         boot_id: "another".into(),

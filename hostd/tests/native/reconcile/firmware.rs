@@ -16,7 +16,7 @@ async fn a_vm_with_firmware_needs_no_image_and_what_is_its_own_goes_with_it() {
     };
     world.agreed.apply(Command::VmUpdate {
         vm,
-        update: update.into(),
+        update,
         macs: vec![],
     });
     let image = world.kernel;

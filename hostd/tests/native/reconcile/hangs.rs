@@ -31,8 +31,7 @@ async fn a_guest_that_hangs_is_told_of_and_restarted_if_it_shall() {
         update: VmUpdate {
             on_hang: Some(OnHang::Restart),
             ..VmUpdate::default()
-        }
-        .into(),
+        },
         macs: vec![],
     });
     world.settle().await;

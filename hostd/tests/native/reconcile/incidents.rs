@@ -15,9 +15,11 @@ async fn running() -> World {
 }
 
 fn report(world: &World, crash: Option<&str>, device: Option<&str>) {
-    let mut incidents = Incidents::default();
-    incidents.crash = crash.map(str::to_owned);
-    incidents.stopped_device = device.map(str::to_owned);
+    let incidents = Incidents {
+        crash: crash.map(str::to_owned),
+        stopped_device: device.map(str::to_owned),
+        ..Incidents::default()
+    };
     world.hands.launcher.set_incidents(world.vm, incidents);
 }
 
@@ -133,9 +135,11 @@ async fn a_running_guest_gets_new_guestinfo_and_its_erasures_and_freezes_are_rec
     let tools = seen().await;
     assert_eq!(tools.guestinfo["a"].0, "second");
 
-    let mut incidents = Incidents::default();
-    incidents.erased = Some((tools.version, vec!["a".to_owned()]));
-    incidents.may_be_frozen = true;
+    let incidents = Incidents {
+        erased: Some((tools.version, vec!["a".to_owned()])),
+        may_be_frozen: true,
+        ..Incidents::default()
+    };
     launcher.set_incidents(vm, incidents);
     assert_eq!(seen().await.guestinfo["a"].0, "");
     let is_frozen = || (world.agreed).read(|state| state.vm(vm).unwrap().frozen_since.is_some());

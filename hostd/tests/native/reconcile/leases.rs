@@ -53,7 +53,7 @@ impl World {
         };
         world.agreed.apply(Command::VmUpdate {
             vm: world.vm,
-            update: update.into(),
+            update,
             macs: vec![],
         });
         world.agreed.lease.send_replace(until_ms);

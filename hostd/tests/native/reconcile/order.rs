@@ -19,7 +19,7 @@ impl World {
         self.agreed.apply(Command::VmCreate {
             vm,
             host: self.host,
-            spec: spec.into(),
+            spec,
             macs: vec![],
         });
         vm

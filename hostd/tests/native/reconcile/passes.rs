@@ -226,7 +226,7 @@ impl Bench {
             shut_down_sources: true,
             ..ImportPlanCreate::new(name("move"), Ref::Id(source.0), selection)
         };
-        let spec = Box::new(spec.into());
+        let spec = Box::new(spec);
         let vms = vec![vm.clone()];
         self.apply(ImportChange::PlanCreate { plan, spec, vms });
         let spec = Default::default();

@@ -24,11 +24,7 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
         ..VmUpdate::default()
     };
     let (vm, macs) = (world.vm, vec![]);
-    world.agreed.apply(Command::VmUpdate {
-        vm,
-        update: update.into(),
-        macs,
-    });
+    world.agreed.apply(Command::VmUpdate { vm, update, macs });
     world.start();
     world.settle().await;
 

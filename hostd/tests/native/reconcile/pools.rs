@@ -47,7 +47,7 @@ impl World {
         };
         world.agreed.apply(Command::VmUpdate {
             vm: world.vm,
-            update: update.into(),
+            update,
             macs: vec![],
         });
         world.settle().await;
@@ -112,8 +112,7 @@ async fn a_pool_is_given_up_when_nothing_is_in_it() {
         update: VmUpdate {
             disks,
             ..VmUpdate::default()
-        }
-        .into(),
+        },
         macs: vec![],
     });
     let task = TaskId::mint();
@@ -223,7 +222,7 @@ async fn stays_until(fault: impl FnOnce(&World)) {
     };
     agreed.apply(Command::VmUpdate {
         vm,
-        update: update.into(),
+        update,
         macs: vec![],
     });
     world.start();

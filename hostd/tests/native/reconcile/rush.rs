@@ -34,7 +34,7 @@ impl World {
             self.agreed.apply(Command::VmCreate {
                 vm: *vm,
                 host: self.host,
-                spec: spec.into(),
+                spec,
                 macs: vec![],
             });
         }
@@ -240,7 +240,7 @@ async fn with_slow_disks(count: usize) -> (World, Vec<VmId>) {
         world.agreed.apply(Command::VmCreate {
             vm,
             host,
-            spec: spec.into(),
+            spec,
             macs: vec![],
         });
         vms.push(vm);
@@ -294,7 +294,7 @@ async fn a_failover_opens_the_disks_together_and_says_what_it_waits_for() {
     };
     world.agreed.apply(Command::VmUpdate {
         vm,
-        update: update.into(),
+        update,
         macs: vec![],
     });
     world.settle().await;
