@@ -92,8 +92,9 @@ impl Control {
     ) -> Result<u64, ControlError> {
         let id = self.next_id;
         self.next_id += 1;
-        let mut line = serde_json::to_vec(&Request { id, op }).map_err(io::Error::other)?;
-        line.push(b'\n');
+        // Through `Value`, as hot-adds go anyway: `Operation` then needs only one serializer.
+        let request = serde_json::to_value(Request { id, op }).map_err(io::Error::other)?;
+        let line = format!("{request}\n").into_bytes();
         let socket: &UnixStream = self.writer.as_ref();
         let send = || {
             let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(DESCRIPTORS_MAX))];

@@ -8,6 +8,7 @@ use std::os::fd::RawFd;
 use std::process::ExitCode;
 
 use hostd_sys::jail::{self, JailConfig, Landlocked};
+use hostd_sys::report::chain;
 use serde::{Deserialize, Serialize};
 use vmm::config::VmmConfig;
 use vmm::control::ExitReason;
@@ -29,7 +30,14 @@ pub struct ChildConfig {
     /// How to lock itself in.
     pub jail: JailConfig,
     /// What to run then.
+    #[serde(deserialize_with = "read_machine")]
     pub vmm: VmmConfig,
+}
+
+/// Leaves the parsing to the VMM's crate, which has compiled it already.
+fn read_machine<'de, D: serde::Deserializer<'de>>(from: D) -> Result<VmmConfig, D::Error> {
+    let text = serde_json::Value::deserialize(from)?.to_string();
+    VmmConfig::from_json(text.as_bytes()).map_err(|it| serde::de::Error::custom(chain(&it)))
 }
 
 /// Why the child did not get as far as running its machine.
