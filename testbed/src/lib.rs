@@ -13,7 +13,6 @@ pub mod modules;
 pub mod needs;
 
 pub mod accel;
-pub mod ports;
 pub mod process;
 pub mod qemu;
 pub mod qmp;

@@ -23,7 +23,6 @@ use crate::media;
 use crate::netboot;
 use crate::network::Cable;
 use crate::nfs;
-use crate::ports;
 use crate::process;
 use crate::qemu;
 use crate::qmp::Qmp;
@@ -664,7 +663,8 @@ fn network_arguments(config: &MachineConfig, forwards: &[(u16, u16)]) -> Vec<Str
 /// Reserves a port of this machine for each of `theirs`.
 pub(crate) fn free_ports(theirs: &[u16], mut preferred: Option<u16>) -> Result<Vec<(u16, u16)>> {
     let forward = |port: &u16| {
-        let ours = ports::reserve(preferred.take().unwrap_or(0)).or_else(|_| ports::reserve(0));
+        let ours = hostd_testing::ports::reserve(preferred.take().unwrap_or(0))
+            .or_else(|_| hostd_testing::ports::reserve(0));
         Ok((*port, ours.context("looking for a free port")?))
     };
     theirs.iter().map(forward).collect()

@@ -31,7 +31,7 @@ impl NutServer {
     /// Starts the package unpacked in `root`, on mains power. The configuration is the package's
     /// own, with only the UPS and the port added.
     pub fn start(root: &Path, dir: &Path) -> Result<Self> {
-        let port = super::ports::reserve(0)?;
+        let port = hostd_testing::ports::reserve(0)?;
         // The driver reads a `.seq` file again and again, whatever its modification time.
         let device = format!("[{DEVICE}]\ndriver = dummy-ups\nport = ups.seq\n");
         for (file, addition) in [

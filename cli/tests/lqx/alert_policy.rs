@@ -1,8 +1,9 @@
 //! Silences, acknowledgements, thresholds and rules.
 
+use hostd_testing::eventually;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const RULE: &str = "rule_file_system_percent";
 

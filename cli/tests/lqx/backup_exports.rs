@@ -6,9 +6,10 @@ use std::process::Command;
 
 use api::backup_exports::BackupExportCreate;
 use api::users::Secret;
+use hostd_testing::eventually;
 use serde_json::Value;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const MIB: usize = 1 << 20;
 

@@ -15,9 +15,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use hostd_testing::eventually;
 use serde_json::Value;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 pub const PASSPHRASE: &str = "correct horse battery";
 const MIB: usize = 1 << 20;
@@ -30,13 +31,8 @@ pub fn add_target(lab: &Lab, passphrase: &str, status: i32) -> String {
 }
 
 /// Bytes that neither compress nor repeat.
-pub fn noise(mut seed: u64, length: usize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(length);
-    while bytes.len() < length {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        bytes.extend_from_slice(&seed.to_be_bytes()[..4]);
-    }
-    bytes
+pub fn noise(seed: u64, length: usize) -> Vec<u8> {
+    hostd_testing::Random(seed).bytes(length)
 }
 
 fn text(value: &Value) -> &str {
@@ -328,10 +324,7 @@ fn a_schedule_outlives_its_leader_and_retention_frees_space() {
     lab.runtime
         .block_on(lab.cluster.hosts[0].restart())
         .unwrap();
-    let is_pruned = || {
-        std::thread::sleep(std::time::Duration::from_millis(500));
-        !lab.json("backup target show vault")["pruned_at"].is_null()
-    };
+    let is_pruned = || !lab.json("backup target show vault")["pruned_at"].is_null();
     assert!(eventually(is_pruned) || eventually(is_pruned));
     lab.ok("backup schedule set often --paused");
     let backups = lab.json("backup list");

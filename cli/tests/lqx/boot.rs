@@ -1,6 +1,8 @@
 //! Boot status and rollback of simulated hosts.
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn a_host_rolls_back_once_through_another_host() {

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hostd_dev::DevHost;
+use hostd_testing::{eventually, within};
 use serde_json::{Value, json};
 
 use crate::backups::{PASSPHRASE, add_target, files_below};
-use crate::lab::{Lab, eventually, within};
+use crate::lab::Lab;
 
 #[test]
 fn a_drill_changes_nothing_and_a_restore_waits_for_the_last_old_host() {

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
+use hostd_testing::eventually;
 use regex::Regex;
 use serde_json::{Value, json};
 
@@ -77,14 +77,12 @@ fn missing_metrics(exposition: &str) -> Vec<String> {
 
 /// Runs `check`. If `may_wait`, repeats it until it reports nothing or its time has passed.
 fn until_empty(may_wait: bool, mut check: impl FnMut() -> Vec<String>) -> Vec<String> {
-    let deadline = Instant::now() + Duration::from_secs(90);
-    loop {
-        let missing = check();
-        if missing.is_empty() || !may_wait || Instant::now() > deadline {
-            return missing;
-        }
-        std::thread::sleep(Duration::from_millis(500));
-    }
+    let mut missing = Vec::new();
+    let _ = eventually(|| {
+        missing = check();
+        missing.is_empty() || !may_wait
+    });
+    missing
 }
 
 #[test]

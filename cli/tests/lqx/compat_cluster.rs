@@ -5,11 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use hostd_dev::DevHost;
+use hostd_testing::eventually;
 use serde_json::{Value, json};
 
 use crate::backups::files_below;
 use crate::compat_data::{assert_holds, boot, unpack};
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const RELEASE: &str = "e9225f4b";
 const ARCHIVE: &str = "cluster.tar.gz";

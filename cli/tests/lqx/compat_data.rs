@@ -7,9 +7,10 @@ use std::process::Command;
 
 use api::sites::RecoveryPoint;
 use api::vms::Vm;
+use hostd_testing::eventually;
 use serde_json::from_value;
 
-use crate::lab::{Lab, eventually, repository};
+use crate::lab::{Lab, repository};
 
 const RELEASES: [&str; 3] = ["28494fb5", "e9225f4b", "b61f664f"];
 const MIB: usize = 1 << 20;

@@ -3,11 +3,12 @@
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use hostd_testing::eventually;
 use serde_json::{Map, Value, json};
 
 use crate::compat_cluster::{assert_ledger_reverts, assert_shows, file_named, new_cluster};
 use crate::compat_data::{assert_holds, boot};
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const RELEASE: &str = "b61f664f";
 

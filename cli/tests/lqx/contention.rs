@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use hostd_testing::within;
 use serde_json::Value;
 
-use crate::lab::{Lab, within};
+use crate::lab::Lab;
 
 /// Waits for a diagnosis that satisfies `condition`.
 fn diagnosis(lab: &Lab, vm: &str, condition: impl Fn(&Value) -> bool) -> Value {

@@ -4,7 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use crate::lab::{Lab, eventually, repository};
+use hostd_testing::eventually;
+
+use crate::lab::{Lab, repository};
 
 const MARKER: &[u8] = b"a secret of the guest";
 

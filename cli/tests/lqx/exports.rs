@@ -6,8 +6,9 @@ use std::process::Command;
 
 use api::ErrorCode;
 use api::exports::{ExportFormat, ExportPhase, VolumeExport};
+use hostd_testing::eventually;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const KEY: &str = "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==";
 

@@ -1,6 +1,8 @@
 //! The timeline, the VM list's usage and search, bulk operations and the email settings.
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn vms_are_found_changed_in_bulk_and_remembered_after_their_deletion() {

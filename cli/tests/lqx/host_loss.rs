@@ -1,6 +1,8 @@
 //! What `lqx` shows while a host is unreachable.
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 /// The line of a table or of details that contains `text`.
 #[track_caller]

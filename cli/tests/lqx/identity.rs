@@ -9,9 +9,10 @@ use std::net::TcpStream;
 use std::process::{Child, Command};
 
 use api::units::Millis;
+use hostd_testing::eventually;
 use totp_rs::Totp;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 /// A server process, which is killed when dropped.
 struct Server(Child);
@@ -39,7 +40,7 @@ impl Drop for Server {
 }
 
 fn free_port() -> u16 {
-    hostd_fake::ports::reserve(0).unwrap()
+    hostd_testing::ports::reserve(0).unwrap()
 }
 
 /// Writes a self-signed certificate for 127.0.0.1 to `NAME.pem` and its key to `NAME.key`.

@@ -8,10 +8,11 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, SystemTime};
 
 use api::images::Image;
+use hostd_testing::eventually;
 use serde_json::json;
 use sha2::{Digest, Sha256, Sha512};
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const SIZE: usize = 3 << 20;
 

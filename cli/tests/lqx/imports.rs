@@ -3,9 +3,10 @@
 use std::fs;
 
 use hostd_fake::{DESCRIPTION, ova, vmdk_image};
+use hostd_testing::eventually;
 use serde_json::json;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 /// [`DESCRIPTION`] as a BIOS VM with an identity, an ISO image, an empty disk and properties.
 fn appliance() -> String {

@@ -3,9 +3,10 @@
 use std::fs;
 
 use hostd_dev::DevHost;
+use hostd_testing::eventually;
 use serde_json::json;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcH";

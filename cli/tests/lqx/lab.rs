@@ -4,16 +4,15 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hostd_dev::DevCluster;
+use hostd_testing::{TIMEOUT, eventually, within};
 use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use serde_json::Value;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::runtime::Runtime;
-
-const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub struct Lab {
     pub cluster: DevCluster,
@@ -180,7 +179,7 @@ impl Lqx {
 
     /// Waits for the exit status. Returns `None` after a timeout.
     pub fn status(&mut self) -> Option<i32> {
-        within(self.timeout, || self.child.try_wait().unwrap().is_some());
+        let _ = within(self.timeout, || self.child.try_wait().unwrap().is_some());
         self.child.try_wait().unwrap()?.code()
     }
 
@@ -198,22 +197,6 @@ impl Drop for Lqx {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Whether the condition came true in time.
-pub fn eventually(condition: impl FnMut() -> bool) -> bool {
-    within(TIMEOUT, condition)
-}
-
-pub fn within(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + timeout;
-    while Instant::now() < deadline {
-        if condition() {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    false
 }
 
 pub fn repository() -> &'static Path {

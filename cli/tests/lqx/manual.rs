@@ -1,9 +1,10 @@
 //! Follows the manual's procedures for lost hosts.
 
 use hostd_dev::DevHost;
+use hostd_testing::eventually;
 
 use crate::backups::{PASSPHRASE, add_target};
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 use crate::reader::Reader;
 
 #[test]

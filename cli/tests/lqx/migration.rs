@@ -3,10 +3,11 @@
 use std::fs;
 
 use hostd_fake::MigrationHold;
+use hostd_testing::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 /// Three hosts, with the VM `web` running on `dev-2`.
 fn lab_with_vm() -> Lab {

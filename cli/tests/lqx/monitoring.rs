@@ -1,6 +1,8 @@
 //! Usage, alerts and certificates.
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn usage_alerts_and_certificates_are_shown_and_configured() {

@@ -10,10 +10,11 @@ use std::process::Stdio;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use hostd_testing::within;
 use regex::{Captures, Regex};
 
 use crate::backups::PASSPHRASE;
-use crate::lab::{Lab, repository, within};
+use crate::lab::{Lab, repository};
 use crate::vms::lab_with_media;
 
 const MARK: &str = "```console generated";
@@ -47,7 +48,7 @@ static VOLATILE: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 #[test]
-fn the_manual_shows_what_lqx_prints() {
+fn generated_samples_show_what_lqx_prints() {
     let update = std::env::var_os("UPDATE_EXPECT").is_some();
     let mut pages = pages_in(&repository().join("docs"));
     pages.retain(|(_, text)| text.lines().any(|line| line.trim() == MARK));
@@ -160,8 +161,7 @@ impl Session {
                 true => SETTLING_TIME,
                 false => self.lab.timeout,
             };
-            within(patience, || {
-                std::thread::sleep(Duration::from_millis(500));
+            let _ = within(patience, || {
                 printed = self.run(command);
                 is_right(&printed)
             });

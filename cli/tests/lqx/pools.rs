@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 const KEY: &str = "AQAAAAAAAAAAABAAdGVzdHRlc3R0ZXN0dGVzdA==";
 

@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 
+use hostd_testing::eventually;
+
 use crate::backups::PASSPHRASE;
-use crate::lab::{Lab, Lqx, eventually, repository};
+use crate::lab::{Lab, Lqx, repository};
 
 pub struct Reader {
     sections: BTreeMap<String, Vec<Step>>,

@@ -1,6 +1,8 @@
 //! Replicated pools. The daemon is real; the storage engine and the disks are simulated.
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 const CREATE: &str = "pool create fast --replicated --disk-memory 1G";
 const FIRST_DISKS: &str = "--disk dev-1:sim-1,dev-2:sim-1,dev-3:sim-1";

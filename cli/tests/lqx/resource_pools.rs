@@ -2,7 +2,9 @@
 
 use std::net::UdpSocket;
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn a_resource_pool_limits_its_running_vms() {

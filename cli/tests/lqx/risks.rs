@@ -1,7 +1,9 @@
 //! Risks and their remedies, and commands that act on several VMs.
 
+use hostd_testing::eventually;
+
 use crate::backups::{PASSPHRASE, add_target};
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 #[test]
 fn risks_are_listed_dismissed_and_fixed() {

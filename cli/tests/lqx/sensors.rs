@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn a_hardware_failure_is_shown_and_raises_an_alert_until_it_is_repaired() {

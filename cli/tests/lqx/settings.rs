@@ -1,8 +1,9 @@
 //! The descriptions of settings, deletion protection, and disconnected NICs.
 
+use hostd_testing::eventually;
 use serde_json::json;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 #[test]
 fn each_setting_is_described() {

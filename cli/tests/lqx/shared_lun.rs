@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use hostd_testing::eventually;
 use serde_json::json;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 const SECRET: &str = "a-secret-of-the-hosts";
 const ISCSI: &str = "--iscsi san.invalid/iqn.test --user lqx --secret-file chap";

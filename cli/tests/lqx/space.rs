@@ -5,7 +5,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 const MIB: usize = 1 << 20;
 

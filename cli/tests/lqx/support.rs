@@ -9,12 +9,13 @@ use std::process::Command;
 
 use api::endpoints::{self as table, Info};
 use api::units::Millis;
+use hostd_testing::eventually;
 use hostd_vsphere::simulator::{PASSWORD, Product, Simulator, USER};
 use regex::Regex;
 use serde_json::{Value, json};
 use totp_rs::Totp;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 /// Part of every secret that the test chooses.
 const MARK: &str = "hush";

@@ -2,8 +2,10 @@
 
 use std::fs::{self, File};
 
+use hostd_testing::eventually;
+
 use crate::backups::volume_file;
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 #[test]
 fn a_clone_task_shows_its_copy_and_can_be_cancelled() {

@@ -6,10 +6,11 @@ use api::units::Mib;
 use api::verification::{Verification, object_name};
 use api::volumes::VolumeCreate;
 use hostd_fake::MigrationHold;
+use hostd_testing::eventually;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, Lqx, eventually};
+use crate::lab::{Lab, Lqx};
 
 const VERIFY: &str = "cluster verify --size 8M";
 

@@ -1,8 +1,9 @@
 //! VMware Tools as the guest agent, guestinfo, and the host setting.
 
+use hostd_testing::eventually;
 use serde_json::json;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 #[test]
 fn guestinfo_is_set_listed_cloned_and_never_shown() {

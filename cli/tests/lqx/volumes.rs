@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::lab::{Lab, eventually};
+use hostd_testing::eventually;
+
+use crate::lab::Lab;
 
 #[test]
 fn a_volume_moves_between_pools_with_its_snapshot_and_uefi_variables() {

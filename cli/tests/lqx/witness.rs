@@ -1,8 +1,9 @@
 //! `lqx host add --witness`.
 
 use hostd_dev::DevHost;
+use hostd_testing::eventually;
 
-use crate::lab::{Lab, eventually};
+use crate::lab::Lab;
 
 #[test]
 fn a_new_host_joins_as_a_witness_and_takes_no_vms() {

@@ -8,8 +8,6 @@ mod founding;
 pub(super) mod lab;
 mod leases;
 mod many;
-#[path = "../../../testbed/src/ports.rs"]
-mod ports;
 mod released;
 mod restarts;
 mod simulation;

@@ -1,12 +1,10 @@
 //! One development host. Each boot has its own runtime, so no task outlives the host.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api::client::Fingerprint;
@@ -32,17 +30,13 @@ use uuid::Uuid;
 
 use crate::clock::Clock;
 use crate::consoles::SimulatedVms;
-use crate::counters;
 use crate::simulated::{self, SimulatedNfs, SimulatedSystem};
+use crate::{Timers, counters};
 
 /// A host whose directory has this file reports no KVM.
 pub(crate) const NO_KVM: &str = "no-kvm";
-/// A host whose directory has this file abandons an idle upload after a second.
-const SHORT_UPLOADS: &str = "short-uploads";
 /// A host whose directory has this file never ends its trial, so the cluster keeps its level.
 pub const ON_TRIAL: &str = "on-trial";
-/// A cluster whose directory has this file uses five times the Raft timeouts and leases.
-const SLOW_RAFT: &str = "slow-raft";
 const LOG_LINES: usize = 10_000;
 /// Unoptimised futures need more than the default stack.
 const STACK_BYTES: usize = 16 << 20;
@@ -109,10 +103,7 @@ impl DevHost {
         let root = std::path::absolute(root)?;
         let dir = root.join(name);
         let state = dir.join("state");
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&state)?;
+        crate::create_private_dir(&state)?;
         if !state.join(config::FILE).exists() {
             let settings = HostConfig {
                 install: Uuid::new_v4(),
@@ -128,6 +119,7 @@ impl DevHost {
         let clock = Clock::open(&dir);
         let runner = Runner {
             clock: clock.clone(),
+            timers: Timers::load(&root)?,
             api: listen(&dir.join("api-port"))?,
             peers: listen(&dir.join("peer-port"))?,
             exports: root.join("exports"),
@@ -288,7 +280,7 @@ fn listen(file: &Path) -> Result<TcpListener> {
             .with_context(|| format!("invalid port in {}", file.display()))?,
         false => 0,
     };
-    let listener = hostd_fake::ports::reserve(port)
+    let listener = hostd_testing::ports::reserve(port)
         .and_then(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
         .with_context(|| format!("binding port {port}, recorded in {}", file.display()))?;
     listener.set_nonblocking(true)?;
@@ -299,6 +291,7 @@ fn listen(file: &Path) -> Result<TcpListener> {
 /// Restarts the daemon until the host is powered off, as init does on the appliance.
 struct Runner {
     clock: Clock,
+    timers: Timers,
     dir: PathBuf,
     exports: PathBuf,
     api: TcpListener,
@@ -337,6 +330,8 @@ impl Runner {
 
     fn boot(&self, boot: Boot) -> Result<()> {
         self.clock.enter()?;
+        let speed_up = self.timers.speed_up;
+        hostd_sys::timers::speed_up(speed_up);
         let logs = Ring::new(LOG_LINES);
         let file = File::options()
             .create(true)
@@ -357,8 +352,11 @@ impl Runner {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_stack_size(STACK_BYTES)
-            // Each runtime thread writes to this host's log until the thread exits.
-            .on_thread_start(move || std::mem::forget(dispatcher::set_default(&dispatch)))
+            .on_thread_start(move || {
+                hostd_sys::timers::speed_up(speed_up);
+                // Each runtime thread writes to this host's log until the thread exits.
+                std::mem::forget(dispatcher::set_default(&dispatch));
+            })
             .enable_all()
             .build()?
             .block_on(self.serve(boot, logs))
@@ -377,8 +375,6 @@ impl Runner {
         if self.dir.join(NO_KVM).exists() {
             (inventory.kvm, inventory.cpu_models) = (false, Vec::new());
         }
-        let is_slow = self.dir.with_file_name(SLOW_RAFT).exists();
-        let election = Duration::from_secs(if is_slow { 5 } else { 1 });
         let config = DaemonConfig {
             state: self.dir.join("state"),
             data: self.dir.join("data"),
@@ -391,12 +387,9 @@ impl Runner {
             address: address.subscribe(),
             peer_port: self.peers.local_addr()?.port(),
             loopback_downloads: hostd::outbound::download::Loopback::Allowed,
-            upload_idle_max: match self.dir.join(SHORT_UPLOADS).exists() {
-                true => Duration::from_secs(1),
-                false => Duration::from_hours(24),
-            },
-            heartbeat: election / 4,
-            election,
+            upload_idle_max: self.timers.upload_idle_max,
+            heartbeat: self.timers.election / 4,
+            election: self.timers.election,
             shutdown: self.power_off.child_token(),
         };
         let launcher = boot.launcher.clone();

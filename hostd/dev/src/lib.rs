@@ -19,11 +19,11 @@ mod memory_tier;
 mod replicated;
 mod simulated;
 mod test_guest;
+mod timers;
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::{Client, Fingerprint};
@@ -31,15 +31,17 @@ use api::encryption::KeyFile;
 use api::hosts::{HostPhase, Voting};
 use api::joining::{Invitation, JoinTokenCreate};
 use api::users::{Secret, SessionCreate, SetupRequest};
+use hostd_testing::retry;
+use tempfile::TempDir;
 
 pub use hostd::protection::readers::Connection;
 
 pub use self::host::{DevHost, ON_TRIAL};
+pub use self::timers::Timers;
 
 /// The administrator's user name.
 pub const ADMIN: &str = "admin";
 const HOSTS_MAX: usize = 32;
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running cluster. Dropping it stops the hosts and keeps their files.
 pub struct DevCluster {
@@ -54,20 +56,26 @@ pub struct DevCluster {
     /// A signed-in `lqx` configuration, for `LQX_CONFIG`.
     pub lqx_config: PathBuf,
     _lock: File,
+    /// Removed after the hosts have stopped.
+    _temporary: Option<TempDir>,
 }
 
 impl DevCluster {
+    /// Creates a cluster of `count` hosts whose files are removed when it is dropped.
+    pub async fn temporary(count: usize) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let mut cluster = Self::start(dir.path(), count).await?;
+        cluster._temporary = Some(dir);
+        Ok(cluster)
+    }
+
     /// Creates or resumes a cluster of `count` hosts in `dir`, and waits until all are up.
     pub async fn start(dir: &Path, count: usize) -> Result<Self> {
         ensure!(
             (1..=HOSTS_MAX).contains(&count),
             "the number of hosts must be between 1 and {HOSTS_MAX}"
         );
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(dir)
-            .with_context(|| format!("creating {}", dir.display()))?;
+        create_private_dir(dir)?;
         let dir = dir.canonicalize()?;
         let lock = File::create(dir.join("lock"))?;
         lock.try_lock()
@@ -106,6 +114,7 @@ impl DevCluster {
             token,
             lqx_config: dir.join("lqx.toml"),
             _lock: lock,
+            _temporary: None,
         };
         cluster.write_lqx_config()?;
         retry(async || cluster.check_ready().await)
@@ -223,16 +232,9 @@ async fn sign_in(host: &DevHost, password: &Secret) -> Result<Secret> {
         .secret)
 }
 
-async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + START_TIMEOUT;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(100)).await
-            }
-            result => return result,
-        }
-    }
+fn create_private_dir(dir: &Path) -> Result<()> {
+    (DirBuilder::new().recursive(true).mode(0o700).create(dir))
+        .with_context(|| format!("creating {}", dir.display()))
 }
 
 fn write_private(path: &Path, text: &str) -> Result<()> {

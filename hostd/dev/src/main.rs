@@ -45,6 +45,7 @@ async fn main() -> Result<()> {
     if let Some(dir) = options.dashboard {
         Assets::Directory(dir).install();
     }
+    hostd_dev::Timers::REAL.store(&options.dir)?;
     if options.first_visit {
         return first_visit(&options.dir).await;
     }

@@ -8,8 +8,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 mod launcher;
 mod links;
-#[path = "../../../testbed/src/ports.rs"]
-pub mod ports;
 mod pykmip;
 mod storage;
 

@@ -6,7 +6,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -19,7 +18,6 @@ const PROGRAM: &str = "/usr/bin/pykmip-server";
 /// outlives a test that is killed.
 const SUPERVISOR: &str =
     r#""$0" -f server.conf -l ./server.log >>server.log 2>&1 & read _; kill -KILL 0"#;
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A key server with its own database and certificates. Methods block, and panic on failure.
 pub struct PyKmip {
@@ -72,15 +70,12 @@ impl PyKmip {
 
     fn wait_until(&self, condition: impl Fn() -> bool) {
         let log = || fs::read_to_string(self.dir.path().join("server.log")).unwrap_or_default();
-        let start = Instant::now();
-        while !condition() {
-            assert!(start.elapsed() < TIMEOUT, "PyKMIP timed out:\n{}", log());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        let is_met = hostd_testing::eventually(condition);
+        assert!(is_met, "PyKMIP timed out:\n{}", log());
     }
 
     fn configure() -> Result<Self, Box<dyn Error>> {
-        let address = SocketAddr::from(([127, 0, 0, 1], crate::ports::reserve(0)?));
+        let address = SocketAddr::from(([127, 0, 0, 1], hostd_testing::ports::reserve(0)?));
 
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

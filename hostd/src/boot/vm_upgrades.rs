@@ -7,6 +7,7 @@ use api::ids::{HostId, VmId};
 use api::vms::VmPhase;
 use api::{ApiError, ErrorCode};
 use hostd_state::{State, VmRecord};
+use hostd_sys::timers;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -63,7 +64,7 @@ impl VmUpgrades {
                     Err(cause) if attempt == ATTEMPTS => {
                         self.failed.push(format!("{name}: {cause}"))
                     }
-                    Err(_) => tokio::time::sleep(RETRY_AFTER).await,
+                    Err(_) => timers::pause(RETRY_AFTER).await,
                 }
             }
             if let Err(error) = self.write() {

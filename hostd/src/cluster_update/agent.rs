@@ -18,6 +18,7 @@ use hostd_state::records::refused::code_name;
 use hostd_state::{Command, Fault, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
+use hostd_sys::timers;
 use tracing::info;
 
 use super::UpdateStore;
@@ -169,7 +170,7 @@ impl UpdateAgent {
         let (reboot_reason, fault) = match self.store.fetch(&sha256).await {
             Ok(image) => (image.reboot_reason, None),
             Err(error) if error.code == ErrorCode::Unavailable && may_retry => {
-                tokio::time::sleep(RETRY_AFTER).await;
+                timers::pause(RETRY_AFTER).await;
                 return Err(error);
             }
             Err(error) => (None, Some(fault(error))),
@@ -233,7 +234,7 @@ impl UpdateAgent {
                 if let Err(mut error) = self.store.boot(|boot| boot.activate()).await {
                     // Suspending the failover needs a leader.
                     if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) {
-                        tokio::time::sleep(RETRY_AFTER).await;
+                        timers::pause(RETRY_AFTER).await;
                         return Ok(waiting(&error.message));
                     }
                     error.hint += STAYS_STAGED;
@@ -287,7 +288,7 @@ impl UpdateAgent {
             ));
         }
         if let Err(error) = self.keys.check_server().await {
-            tokio::time::sleep(RETRY_AFTER).await;
+            timers::pause(RETRY_AFTER).await;
             let cause = format!(
                 "waiting, because the host cannot fetch its keys: {}",
                 error.message
@@ -302,7 +303,7 @@ impl UpdateAgent {
                 force: false,
             };
             if let Err(error) = self.replicator.permit_stop(request).await {
-                tokio::time::sleep(RETRY_AFTER).await;
+                timers::pause(RETRY_AFTER).await;
                 return Ok(waiting(&format!(
                     "waiting until it is safe to stop: {error}"
                 )));

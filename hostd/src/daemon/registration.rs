@@ -10,6 +10,7 @@ use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
+use hostd_sys::timers;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -114,7 +115,7 @@ impl Registration {
             background::failed(&error);
             warn!(%error, "could not register this host with the cluster; retrying");
             background::end_pass(pause);
-            tokio::time::sleep(pause).await;
+            timers::pause(pause).await;
             pause = (pause * 2).min(TELL_AGAIN_MAX);
         }
     }
@@ -172,7 +173,7 @@ impl Registration {
                     tracing::debug!(%error, "could not report the link states; retrying");
                 }
             }
-            tokio::time::sleep(LINK_INTERVAL).await;
+            timers::pause(LINK_INTERVAL).await;
         }
     }
 

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
 use hostd_state::State;
 use hostd_state::rules::access::{Resource, Rights};
+use hostd_sys::timers;
 
 use super::call::Call;
 use crate::auth::policy::{authorize, rights};
@@ -63,7 +64,10 @@ impl Call {
                 if cluster.read(|state| ends(state, &rights(state))) {
                     return;
                 }
-                let changed = tokio::time::timeout(EXPIRY_CHECK_INTERVAL, revisions.changed());
+                let changed = tokio::time::timeout(
+                    timers::period(EXPIRY_CHECK_INTERVAL),
+                    revisions.changed(),
+                );
                 if let Ok(Err(_)) = changed.await {
                     return;
                 }

@@ -10,8 +10,9 @@ use hostd_state::State;
 use hostd_state::jobs::imports::ImportChange;
 use hostd_state::records::imports::SourceSnapshot;
 use hostd_sys::background;
+use hostd_sys::timers;
 use hostd_vsphere::Client;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::faults::{Problem, SNAPSHOT_TASK, snapshot_task};
@@ -70,7 +71,7 @@ pub(super) async fn run(imports: Arc<Imports>, name: String) {
             }
         }
         pause = pause.min(removal.pause_max);
-        sleep(pause).await;
+        timers::pause(pause).await;
         pause *= 2;
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use api::import_sources::{ImportSourceDisk, ImportSourceVm};
 use hostd_state::jobs::imports::SOURCE_CHANGED;
+use hostd_sys::timers;
 use hostd_vsphere::{Client, Disk, PendingTask, Snapshots, Vm};
-use tokio::time::sleep;
 
 use super::faults::{Problem, changed, snapshot_task};
 use super::identity;
@@ -46,7 +46,7 @@ pub(super) async fn resolve(
             result => return result.map_err(Problem::unless_missing),
         }
         is_confirmation = true;
-        sleep(RECHECK).await;
+        timers::pause(RECHECK).await;
     }
 }
 

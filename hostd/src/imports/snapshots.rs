@@ -2,8 +2,8 @@
 
 use api::import_plans::ImportMethod;
 use hostd_state::jobs::imports::ImportReport;
+use hostd_sys::timers;
 use hostd_vsphere::{PowerState, Vm};
-use tokio::time::sleep;
 
 use super::faults::{Problem, Remedy, plan_removed, powered_on};
 use super::space::Space;
@@ -77,7 +77,7 @@ impl Task {
             return Err(problem);
         }
         if self.has_requested {
-            sleep(lineage::RECHECK).await;
+            timers::pause(lineage::RECHECK).await;
         }
         let listed = lineage::settled(&session.client, &vm.id).await?;
         match listed.named(name) {

@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use hostd_state::jobs::imports::{ImportChange, ImportReport};
 use hostd_state::records::imports::{Entry, SOURCE_RUNNING, Work};
 use hostd_state::{Fault, State};
+use hostd_sys::timers;
 use hostd_sys::{background, fault};
 use hostd_vsphere::{Client, PowerState, Vm, VmState};
 use tokio::time::{Instant, sleep};
@@ -124,7 +125,7 @@ impl Task {
             if self.is_wanted() {
                 let _ = self.show(problem.fault).await;
             }
-            sleep(pause).await;
+            timers::pause(pause).await;
             pause = (pause * 2).min(RETRY_MAX);
             self.refresh();
         };

@@ -6,8 +6,9 @@ use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
 use hostd_state::jobs::imports::{ImportReport, SOURCE_CHANGED};
 use hostd_state::records::imports::SourceUsage;
+use hostd_sys::timers;
 use hostd_vsphere::{Disk, PowerState, Snapshot, Vm, VmState, in_background};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::faults::{
     Problem, SNAPSHOT_TASK, SOURCE_WRITTEN, plan_removed, powered_on, snapshot_task,
@@ -34,7 +35,7 @@ impl Task {
     pub(super) async fn watch_source(&mut self) -> Result<ImportReport, Problem> {
         let (mut checked, mut copied, mut progressed_at) = (None, None, Instant::now());
         loop {
-            sleep(POWER_INTERVAL).await;
+            timers::pause(POWER_INTERVAL).await;
             self.refresh();
             let problem = match Box::pin(self.check_source(&mut checked)).await {
                 Ok(Some(report)) => return Ok(report),
@@ -59,7 +60,7 @@ impl Task {
     ) -> Result<Option<ImportReport>, Problem> {
         let session = self.session()?;
         if let Some((old, at)) = checked.take()
-            && at.elapsed() < FULL_INTERVAL
+            && at.elapsed() < timers::period(FULL_INTERVAL)
             && let Ok(state) = session.client.vm_state(&self.entry.source.id).await
             && state == old
         {
@@ -93,7 +94,7 @@ impl Task {
     }
 
     async fn lost_snapshot(&mut self, session: &Session) -> Result<ImportReport, Problem> {
-        sleep(lineage::RECHECK).await;
+        timers::pause(lineage::RECHECK).await;
         lineage::settled(&session.client, &self.entry.source.id).await?;
         let vm = self.locate(session).await?;
         if self.is_frozen(&vm) {
@@ -138,7 +139,7 @@ impl Task {
             // Otherwise a pass has ended, and the result describes a snapshot that was released.
             if self.entry.snapshots == names {
                 self.watched(problem).await?;
-                sleep(FULL_INTERVAL).await;
+                timers::pause(FULL_INTERVAL).await;
                 self.refresh();
             }
         }

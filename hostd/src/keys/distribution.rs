@@ -8,6 +8,7 @@ use api::encryption::KeyServer;
 use hostd_state::records::encryption::ClusterKeyRecord;
 use hostd_storage::keyring::ClusterKey;
 use hostd_sys::background;
+use hostd_sys::timers;
 
 use super::server::Server;
 use super::store::{credential_name, is_credential, key_name};
@@ -52,7 +53,7 @@ impl Keys {
             tokio::select! {
                 () = new_catalog => backoff = RETRY_FIRST,
                 () = self.retry.notified() => {}
-                () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
+                () = timers::pause(pause.unwrap_or_default()), if pause.is_some() => {}
             }
         }
     }

@@ -9,6 +9,7 @@ use api::ids::HostId;
 use futures_util::future::{BoxFuture, select_all};
 use hostd_state::records::parts::{Part, Stamp};
 use hostd_sys::background;
+use hostd_sys::timers;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -61,7 +62,7 @@ impl Pacer {
             seen: Stamp::default(),
             events: Vec::new(),
             phase: Phase::Waiting {
-                due: Some(Instant::now() + delay),
+                due: Some(Instant::now() + timers::period(delay)),
                 is_held: true,
             },
             back_off: None,
@@ -114,7 +115,7 @@ impl Pacer {
         match &mut self.phase {
             Phase::Running { pause, .. } => *pause = Some(length),
             Phase::Waiting { due, .. } => {
-                let new = Instant::now() + length;
+                let new = Instant::now() + timers::period(length);
                 *due = Some(due.map_or(new, |it| it.min(new)));
             }
         }
@@ -188,7 +189,7 @@ impl Pacer {
             } => {
                 background::end_pass(pause);
                 self.back_off = self.back_off.filter(|_| has_failed);
-                (pause.map(|it| Instant::now() + it), is_held)
+                (pause.map(|it| Instant::now() + timers::period(it)), is_held)
             }
         }
     }

@@ -15,6 +15,7 @@ use hostd_state::transitions::volumes::refresh::{CopyKey, RefreshReport};
 use hostd_state::{Command, Fault};
 use hostd_sys::background;
 use hostd_sys::report::chain;
+use hostd_sys::timers;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
@@ -496,7 +497,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         };
         let code = problem.as_ref().map(|it| it.code.clone());
         let is_new_problem = code != self.reported_problem;
-        if !is_new_problem && elapsed < REPORT_EVERY {
+        if !is_new_problem && elapsed < timers::period(REPORT_EVERY) {
             return;
         }
         if let Some(fault) = problem.as_ref().filter(|_| is_new_problem) {

@@ -122,7 +122,7 @@ impl<A: Agreed, B: BackendTypes> SpaceReconciler<A, B> {
                 (Medium::Files, false) => CHANGED_INTERVAL,
                 (Medium::BlockDevices, true) => DEVICES_INTERVAL,
             };
-            interval.saturating_sub(at.elapsed())
+            hostd_sys::timers::period(interval).saturating_sub(at.elapsed())
         });
         if wait.is_zero() {
             measured.insert(storage, (Instant::now(), contents));

@@ -6,7 +6,7 @@ use api::ids::TaskId;
 use api::names::Name;
 use hostd_state::State;
 use hostd_state::jobs::verification::VerificationChange;
-use tokio::time::sleep;
+use hostd_sys::timers;
 
 use super::{Job, TICK, Verifier};
 use crate::auth::Caller;
@@ -22,7 +22,7 @@ impl Verifier {
         let selected = |_: &Name| self.wanted() == Some(job);
         let (mut pause, mut previous) = (hostd_verify::SETTLE_TIME, Vec::new());
         loop {
-            sleep(pause).await;
+            timers::pause(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);
             let left = hostd_verify::clean_once(&client, &selected).await;
             let left = left.unwrap_or_else(|error| vec![error.to_string()]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hostd_state::Fault;
+use hostd_sys::timers;
 use hostd_sys::{background, tasks};
 use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -51,7 +52,7 @@ impl<K: PartialEq + Debug> Workers<'_, K> {
         self.spawn(key, async move {
             if let Err(fault) = work.await {
                 background::failed(&fault.cause);
-                tokio::time::sleep(pause).await;
+                timers::pause(pause).await;
             }
         });
     }

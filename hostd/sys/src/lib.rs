@@ -21,6 +21,7 @@ pub mod service;
 pub mod sightings;
 pub mod swap;
 pub mod tasks;
+pub mod timers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -367,7 +367,7 @@ impl Fixture {
         let uri = export["disks"][0]["uri"].as_str().context("no URI")?;
         let (_, name) = uri.rsplit_once('/').context("no export name")?;
         let address: SocketAddr = export["address"].as_str().context("no address")?.parse()?;
-        let port = testbed::ports::reserve(0)?;
+        let port = hostd_testing::ports::reserve(0)?;
         let forward = format!("hostfwd_add net tcp:127.0.0.1:{port}-{address}");
         let monitor = lab.appliance()?.machine.qmp();
         let reply = monitor.call("human-monitor-command", json!({"command-line": forward}))?;

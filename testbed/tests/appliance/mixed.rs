@@ -18,6 +18,7 @@ use api::memory_tier::MemoryTierPhase;
 use api::pools::replicated::DISK_BYTES_MIN;
 use api::sites::SiteCreate;
 use api::vms::Vm;
+use hostd_testing::retry_within;
 use serde_json::{Value, from_value, json};
 use testbed::block_servers::BlockServer;
 use testbed::cluster::form;
@@ -33,7 +34,7 @@ use testbed::{media, nfs};
 use tokio::time::sleep;
 
 use self::journal::SyncedRecords;
-use self::scenario::{FIRST_SLOTS, Fault, HOSTS, PEER, SLOT_BYTES, Scenario, Site, TARGET, retry};
+use self::scenario::{FIRST_SLOTS, Fault, HOSTS, PEER, SLOT_BYTES, Scenario, Site, TARGET};
 use crate::replicated::ceph;
 use crate::shared_lun::fixture as shared_lun;
 use crate::sites::site::{POOL, Site as SecondSite};
@@ -109,7 +110,7 @@ impl LabSite<'_> {
         let api = self.api(0)?;
         let lqx = Lqx::find(self.lab)?;
         lqx.login(self.lab, 0)?;
-        retry("the cluster has raised its level", BOOT, async || {
+        retry_within("the cluster has raised its level", BOOT, async || {
             lqx.ends(0, &format!("host overcommit {} 200", hosts[0].name))
         })
         .await?;
@@ -147,7 +148,7 @@ impl LabSite<'_> {
         for host in hosts {
             api.host_memory_tier_set(host.id, &request).await?;
         }
-        retry("the memory tiers are ready", BOOT, async || {
+        retry_within("the memory tiers are ready", BOOT, async || {
             for host in api.host_list().await?.items {
                 let phase = host.memory_tier.as_ref().map(|it| it.phase);
                 ensure!(phase == Some(MemoryTierPhase::Ready), "{host:?}");
@@ -168,7 +169,7 @@ impl LabSite<'_> {
         self.api(0)?.site_create(&request).await?;
         let lqx = Lqx::find(self.lab)?;
         let map = format!("recovery set {PEER} --map-pool *={POOL}");
-        retry("the pools are mapped", BOOT, async || lqx.ends(0, &map)).await?;
+        retry_within("the pools are mapped", BOOT, async || lqx.ends(0, &map)).await?;
         Ok(())
     }
 
@@ -259,7 +260,7 @@ impl Site for LabSite<'_> {
     }
 
     async fn watch_journal(&mut self, vm: &Vm, host: usize) -> Result<()> {
-        let guest = retry("the guest answers", BOOT, async || {
+        let guest = retry_within("the guest answers", BOOT, async || {
             self.guest(vm, host).await
         })
         .await?;
@@ -278,12 +279,12 @@ impl Site for LabSite<'_> {
             Fault::PowerCut => appliance.machine.cut_power(),
             Fault::KilledDaemon => {
                 // During a live update, the daemon also exits by itself.
-                let old = retry("the daemon is killed", BOOT, async || {
+                let old = retry_within("the daemon is killed", BOOT, async || {
                     let pid = daemon(appliance)?;
                     appliance.agent()?.kill(pid).map(|()| pid)
                 })
                 .await?;
-                retry("the daemon has restarted", BOOT, async || {
+                retry_within("the daemon has restarted", BOOT, async || {
                     ensure!(daemon(appliance)? != old, "it is still process {old}");
                     Ok(())
                 })
@@ -313,7 +314,7 @@ impl Site for LabSite<'_> {
         }
         self.lab.appliances()[host].ready(BOOT).await?;
         if fault == Fault::PowerCut {
-            retry("the consoles are paused", BOOT, async || {
+            retry_within("the consoles are paused", BOOT, async || {
                 self.lab.pause_consoles()
             })
             .await?;

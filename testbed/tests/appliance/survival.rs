@@ -352,7 +352,8 @@ fn a_full_data_disk_is_said_and_healed() -> Result<()> {
 const COUNT: &str = "(n=0; worst=0; while n=$((n+1)); do read up rest </proc/uptime; now=${up%.*}${up#*.}; gap=$((now-${last:-$now})); [ $gap -gt $worst ] && worst=$gap; last=$now; echo $n $worst >/tmp/count; sleep 0.1; done) &";
 
 /// Kills the daemon so many times, at moments that follow from the seed: some come while it is still starting. Its guest goes on all the time.
-async fn killed_at_any_moment(lab: &mut Lab, times: usize, mut seed: u64) -> Result<()> {
+async fn killed_at_any_moment(lab: &mut Lab, times: usize, seed: u64) -> Result<()> {
+    let mut random = hostd_testing::Random(seed);
     /// After a long life init starts the next one at once again, and does not wait longer and longer.
     const LONG_LIFE: Duration = secs(61);
     const IN_A_ROW: usize = 7;
@@ -369,10 +370,9 @@ async fn killed_at_any_moment(lab: &mut Lab, times: usize, mut seed: u64) -> Res
             Ok(daemon(appliance).ok().filter(|new| Some(*new) != killed))
         });
         let next = next.await?;
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let life = match number % IN_A_ROW {
             0 => LONG_LIFE,
-            _ => Duration::from_millis((seed >> 33) % 3000),
+            _ => Duration::from_millis(random.below_u64(3000)),
         };
         tokio::time::sleep(life).await;
         appliance.agent()?.kill(next)?;

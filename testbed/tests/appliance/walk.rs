@@ -13,6 +13,7 @@ use api::client::Client;
 use api::hosts::Host;
 use api::images::ImageKind;
 use api::vms::{MachineType, Vm};
+use hostd_testing::Random;
 use testbed::cluster::upload_guest;
 use testbed::expect::{eventually, secs};
 use testbed::guest::{demonstration, initramfs_with};
@@ -22,7 +23,7 @@ use self::guest::{Guest, check_record};
 use self::model::Operation::{self, GuestReboot, RevertDisks, RevertHardware};
 use self::model::{Model, ONCE_PER_VM, REPEATABLE, SLOTS};
 use crate::migration::fixture::form;
-use crate::mixed::scenario::{Random, variable};
+use crate::mixed::scenario::variable;
 use crate::steps::{Progress, reply, save_logs, shown};
 
 const INITRD: &str = "walk-initrd";
@@ -131,7 +132,7 @@ impl Walk<'_> {
     /// Takes a possible operation from `left`. If there is none, returns a prerequisite.
     fn choose(&mut self, left: &mut Vec<Operation>) -> Option<Operation> {
         let possible = (0..left.len()).filter(|it| self.model.prerequisite(left[*it]).is_none());
-        match self.random.pick(possible.collect()) {
+        match self.random.take(possible.collect()) {
             Some(index) => Some(left.remove(index)),
             None => self.model.prerequisite(*left.first()?),
         }

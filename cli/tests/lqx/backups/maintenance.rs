@@ -2,8 +2,10 @@
 
 use std::fs;
 
+use hostd_testing::eventually;
+
 use super::{MIB, PASSPHRASE, add_target, noise};
-use crate::lab::{Lab, Lqx, eventually};
+use crate::lab::{Lab, Lqx};
 
 /// VM `web` runs on `dev-1`. The upload limit makes its backup last at least 16 seconds.
 fn backing_up(hosts: usize) -> (Lab, Lqx) {

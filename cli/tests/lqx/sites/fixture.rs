@@ -11,10 +11,11 @@ use api::client::Client;
 use api::recovery_plans::{RecoveryPlan, RecoveryRun};
 use api::sites::{RecoveryPoint, Replica, ReplicaRole};
 use api::vms::{Vm, VmPhase};
+use hostd_testing::within;
 use serde_json::from_value;
 
 use super::link::Link;
-use crate::lab::{Lab, within};
+use crate::lab::Lab;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LOG_LINES: usize = 40;

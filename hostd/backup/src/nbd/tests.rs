@@ -200,13 +200,8 @@ async fn fuzzed_input_neither_panics_nor_reads_without_the_name() {
         .concat(),
         [words(&[3]), go(b"guess"), option(3, b""), option(5, b"")].concat(),
     ];
-    let mut state = 0x2545_f491_4f6c_dd1d_u64;
-    let mut random = |limit: usize| {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (state >> 33) as usize % limit
-    };
+    let mut random = hostd_testing::Random(1);
+    let mut random = |limit| random.below(limit);
     let mut reads = 0;
     for _ in 0..3000 {
         let mut input = seeds[random(seeds.len())].clone();

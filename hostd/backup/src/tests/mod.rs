@@ -8,8 +8,6 @@ mod figures;
 mod large_index;
 mod locks;
 mod object_lock;
-#[path = "../../../../testbed/src/ports.rs"]
-mod ports;
 mod replication;
 mod restic;
 mod rustic;
@@ -75,13 +73,7 @@ impl Fixture {
 
 /// Incompressible bytes that depend only on the seed.
 fn noise(seed: u8, length: usize) -> Vec<u8> {
-    use aes256ctr_poly1305aes::aead::AeadInPlace;
-    let cipher = aes256ctr_poly1305aes::Aes256CtrPoly1305Aes::new(&[seed; 64].into());
-    let mut data = vec![0; length];
-    cipher
-        .encrypt_in_place_detached(&[0; 16].into(), &[], &mut data)
-        .unwrap();
-    data
+    hostd_testing::Random(seed.into()).bytes(length)
 }
 
 fn request(source: &dyn DiskSource, size: usize) -> BackupRequest<'_> {

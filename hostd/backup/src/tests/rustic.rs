@@ -51,11 +51,8 @@ fn a_master_key_survives_the_key_files_of_both() {
 
 #[test]
 fn retention_deletes_the_same_backups() {
-    let mut seed = 1_u64;
-    let mut below = |limit: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 32) % limit
-    };
+    let mut random = hostd_testing::Random(1);
+    let mut below = |limit| random.below_u64(limit);
     let mut deleted = 0;
     for _ in 0..5000 {
         let [last, hourly, daily, weekly, monthly, yearly] =

@@ -379,7 +379,7 @@ fn use_server(variable: &str, arguments: &dyn Fn(&Path, u16) -> String) {
 }
 
 pub(super) fn free_port() -> u16 {
-    ports::reserve(0).unwrap()
+    hostd_testing::ports::reserve(0).unwrap()
 }
 
 #[test]

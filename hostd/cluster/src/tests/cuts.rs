@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex};
 
 use api::units::Millis;
 use hostd_state::{Command, Meta};
+use hostd_testing::Random;
 use openraft::{CommittedLeaderId, EntryPayload};
 
-use super::disk::{Backend, Dice, Files, open};
+use super::disk::{Backend, Files, open};
 use crate::log::Log;
 use crate::types::{Batch, Entry, LogId, Member, Proposal, Vote};
 use crate::writer::WriteError;
@@ -178,8 +179,8 @@ async fn cut_everywhere(ahead: bool) -> usize {
         let whole = backend.left.load(Ordering::SeqCst) > 0;
         // Several fates of the same cut: what the disk still had in its cache.
         for fate in 1..=4 {
-            let mut dice = Dice::new(left as u64 * 7 + fate);
-            let disk = backend.after_cut(&mut dice);
+            let mut random = Random(left as u64 * 7 + fate);
+            let disk = backend.after_cut(&mut random);
             let reopened = Backend::new(disk, usize::MAX);
             let log = open(reopened.clone());
             let log = log.unwrap_or_else(|| panic!("cut {left}.{fate}: does not open"));
@@ -195,7 +196,7 @@ async fn cut_everywhere(ahead: bool) -> usize {
             }
             let vote = Vote::new(9, Member::from(1));
             assert!(log.vote_save(&vote).await.is_ok());
-            let again = Backend::new(reopened.after_cut(&mut dice), usize::MAX);
+            let again = Backend::new(reopened.after_cut(&mut random), usize::MAX);
             assert_eq!(open(again).unwrap().vote(), Some(vote));
         }
         if whole {

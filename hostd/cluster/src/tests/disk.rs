@@ -1,10 +1,11 @@
-//! A disk whose power fails, and dice that fall the same way each time.
+//! A disk whose power fails, and random that fall the same way each time.
 
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use hostd_testing::Random;
 use redb::StorageBackend;
 
 use crate::journal::Journal;
@@ -48,17 +49,17 @@ impl File {
     }
 
     /// After a power cut. Each sector that was not synced made it or did not.
-    fn after_cut(&self, dice: &mut Dice) -> Vec<u8> {
+    fn after_cut(&self, random: &mut Random) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         for change in &self.volatile {
             match change {
-                Change::Len(_) if dice.roll(2) == 0 => {}
+                Change::Len(_) if random.below_u64(2) == 0 => {}
                 Change::Len(_) => change.apply(&mut bytes),
                 Change::Write(at, data) => {
                     let mut from = 0;
                     while from < data.len() {
                         let to = data.len().min((from + at) / SECTOR * SECTOR + SECTOR - at);
-                        if dice.roll(2) == 1 {
+                        if random.below_u64(2) == 1 {
                             Change::Write(at + from, data[from..to].to_vec()).apply(&mut bytes);
                         }
                         from = to;
@@ -81,43 +82,6 @@ impl Change {
                 bytes[*at..at + data.len()].copy_from_slice(data);
             }
         }
-    }
-}
-
-/// xorshift64*: repeatable, and no dependency.
-#[derive(Debug, Clone)]
-pub(super) struct Dice(u64);
-
-impl Dice {
-    /// Neighbouring seeds fall differently (splitmix64).
-    pub(super) fn new(seed: u64) -> Self {
-        let mut x = seed.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        Self((x ^ (x >> 31)).max(1))
-    }
-
-    /// From 0 to below `sides`.
-    pub(super) fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % sides
-    }
-
-    /// True once in `sides` times.
-    pub(super) fn once_in(&mut self, sides: u64) -> bool {
-        self.roll(sides) == 0
-    }
-
-    /// One of them.
-    pub(super) fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
-        &from[self.roll(from.len() as u64) as usize]
-    }
-
-    /// Others, that depend on these.
-    pub(super) fn fork(&mut self) -> Self {
-        Self::new(self.roll(u64::MAX))
     }
 }
 
@@ -171,9 +135,9 @@ impl Backend {
     }
 
     /// What is there after a power cut.
-    pub(super) fn after_cut(&self, dice: &mut Dice) -> Files {
+    pub(super) fn after_cut(&self, random: &mut Random) -> Files {
         let files = self.files.each_ref();
-        files.map(|file| file.lock().unwrap().after_cut(dice))
+        files.map(|file| file.lock().unwrap().after_cut(random))
     }
 
     fn spend(&self) -> io::Result<()> {

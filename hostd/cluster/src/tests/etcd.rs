@@ -114,7 +114,8 @@ impl Drop for Members {
 
 impl Members {
     async fn start(dir: &Path, count: usize) -> Self {
-        let ports = Vec::from_iter((0..2 * count).map(|_| super::ports::reserve(0).unwrap()));
+        let ports =
+            Vec::from_iter((0..2 * count).map(|_| hostd_testing::ports::reserve(0).unwrap()));
         let (clients, peers) = ports.split_at(count);
         let url = |port: &u16| format!("http://127.0.0.1:{port}");
         let named = |(at, port): (usize, &u16)| format!("m{at}={}", url(port));

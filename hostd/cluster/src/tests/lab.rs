@@ -59,7 +59,11 @@ impl Off {
     fn new(number: u128, level: u32) -> Self {
         Self {
             id: HostId(Uuid::from_u128(number)),
-            address: (Ipv4Addr::LOCALHOST, super::ports::reserve(0).unwrap()).into(),
+            address: (
+                Ipv4Addr::LOCALHOST,
+                hostd_testing::ports::reserve(0).unwrap(),
+            )
+                .into(),
             dir: TempDir::new().unwrap(),
             level,
         }
@@ -412,14 +416,13 @@ pub(super) fn inventory() -> Inventory {
 
 /// Waits until one of them leads.
 pub(super) async fn leader(hosts: &[Host]) -> usize {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    loop {
-        if let Some(leader) = hosts.iter().position(Host::leads) {
-            return leader;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "nobody leads");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let mut leader = None;
+    hostd_testing::until(async || {
+        leader = hosts.iter().position(Host::leads);
+        leader.is_some()
+    })
+    .await;
+    leader.unwrap()
 }
 
 /// A cluster of that many hosts, numbered from 1; all that may vote do.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{FutureExt, StreamExt};
+use hostd_testing::Random;
 use tempfile::TempDir;
 use vmm::disk::content::vmdk_parser::{Parser, Reply};
 
@@ -23,46 +24,39 @@ use crate::fixtures::{EsxiDisk, MemoryFiles, OpenConverter, vmdk_image};
 const MIB: usize = 1 << 20;
 const GRAIN: usize = 64 << 10;
 
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (self.0 >> 24) as usize % limit
+/// Sectors that all differ.
+fn sectors(random: &mut Random, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0x55_u8; length];
+    for sector in bytes.chunks_mut(512) {
+        sector[..8].copy_from_slice(&random.below(usize::MAX).to_le_bytes());
     }
+    bytes
+}
 
-    /// Sectors that all differ.
-    fn data(&mut self, length: usize) -> Vec<u8> {
-        let mut bytes = vec![0x55_u8; length];
-        for sector in bytes.chunks_mut(512) {
-            sector[..8].copy_from_slice(&self.below(usize::MAX).to_le_bytes());
+/// A disk with a snapshot of each format. A fifth of the scattered writes are zeroes.
+fn random_disk(
+    random: &mut Random,
+    size: usize,
+    formats: &[DeltaFormat],
+    writes: usize,
+) -> EsxiDisk {
+    let mut disk = EsxiDisk::new("web", size as u64);
+    for &format in formats {
+        let grain: usize = if format == SeSparse { 4096 } else { 512 };
+        let mut all: Vec<(u64, Vec<u8>)> = Vec::new();
+        for _ in 0..writes {
+            let at = random.below(size / grain) * grain;
+            let length = ((1 + random.below(3)) * grain).min(size - at);
+            let bytes = match random.below(5) {
+                0 => vec![0; length],
+                _ => sectors(random, length),
+            };
+            all.push((at as u64, bytes));
         }
-        bytes
+        let all: Vec<_> = all.iter().map(|(at, it)| (*at, &it[..])).collect();
+        disk.snapshot(format, &all);
     }
-
-    /// A disk with a snapshot of each format. A fifth of the scattered writes are zeroes.
-    fn disk(&mut self, size: usize, formats: &[DeltaFormat], writes: usize) -> EsxiDisk {
-        let mut disk = EsxiDisk::new("web", size as u64);
-        for &format in formats {
-            let grain: usize = if format == SeSparse { 4096 } else { 512 };
-            let mut all: Vec<(u64, Vec<u8>)> = Vec::new();
-            for _ in 0..writes {
-                let at = self.below(size / grain) * grain;
-                let length = ((1 + self.below(3)) * grain).min(size - at);
-                let bytes = match self.below(5) {
-                    0 => vec![0; length],
-                    _ => self.data(length),
-                };
-                all.push((at as u64, bytes));
-            }
-            let all: Vec<_> = all.iter().map(|(at, it)| (*at, &it[..])).collect();
-            disk.snapshot(format, &all);
-        }
-        disk
-    }
+    disk
 }
 
 struct Lab {
@@ -155,8 +149,8 @@ fn model(disk: &EsxiDisk, base: &[u8]) -> Vec<u8> {
 async fn reads_and_resumed_runs_equal_the_model() {
     for (seed, size) in [(1, 8192), (2, MIB), (3, 5 * MIB), (4, 17 * MIB + 4096)] {
         let mut random = Random(seed);
-        let base = random.data(size);
-        let mut disk = random.disk(size, &[SeSparse, VmfsSparse, SeSparse], 100);
+        let base = sectors(&mut random, size);
+        let mut disk = random_disk(&mut random, size, &[SeSparse, VmfsSparse, SeSparse], 100);
         disk.snapshot(SeSparse, &[]);
         disk.snapshot(SeSparse, &[(4096, &base[..size / 3 / 4096 * 4096])]);
         let (lab, expected) = (Lab::new(&disk, Some(&base[..])), model(&disk, &base));
@@ -190,7 +184,10 @@ async fn reads_and_resumed_runs_equal_the_model() {
 #[tokio::test]
 async fn what_no_layer_stores_is_zero() {
     let mut random = Random(1);
-    let (base, disk) = (random.data(MIB), random.disk(MIB, &[SeSparse], 20));
+    let (base, disk) = (
+        sectors(&mut random, MIB),
+        random_disk(&mut random, MIB, &[SeSparse], 20),
+    );
     for (from, to, kept) in [
         ("RW 2048 VMFS ", "RW 1024 VMFS ", MIB / 2),
         ("flat.vmdk\"", "flat.vmdk\"\nRW 8 ZERO", MIB),
@@ -234,7 +231,10 @@ async fn unmapped_grains_hide_the_parent_and_have_stable_cursors() {
 #[tokio::test]
 async fn a_delta_takes_few_requests_at_any_disk_size_and_needs_no_base() {
     for (format, gib) in [(SeSparse, 1), (SeSparse, 5000), (VmfsSparse, 100)] {
-        let lab = Lab::new(&Random(1).disk(gib << 30, &[format], 100), None);
+        let lab = Lab::new(
+            &random_disk(&mut Random(1), gib << 30, &[format], 100),
+            None,
+        );
         let links = lab.remote.inspect().await.unwrap();
         assert_eq!(links[0].parent_cid, Some(0x0a0a_0a00));
         assert_eq!(links[1].extent_paths(), ["[b] web-flat.vmdk"]);
@@ -258,8 +258,8 @@ async fn a_delta_takes_few_requests_at_any_disk_size_and_needs_no_base() {
 #[tokio::test]
 async fn scattered_deltas_cost_less_than_twice_a_flat_disk() {
     let (mut random, size) = (Random(1), 32 * MIB);
-    let base = random.data(size);
-    let disk = random.disk(size, &[SeSparse, VmfsSparse, SeSparse], 1000);
+    let base = sectors(&mut random, size);
+    let disk = random_disk(&mut random, size, &[SeSparse, VmfsSparse, SeSparse], 1000);
     let (mut lab, expected) = (Lab::new(&disk, Some(&base[..])), model(&disk, &base));
     assert!(lab.copy().await.unwrap() == expected);
     let (requests, bytes) = lab.server.take_counts();
@@ -281,8 +281,8 @@ async fn scattered_deltas_cost_less_than_twice_a_flat_disk() {
 async fn a_guest_read_does_not_wait_for_background_requests() {
     let mut random = Random(1);
     let (base, disk) = (
-        random.data(20 * MIB),
-        random.disk(20 * MIB, &[SeSparse], 200),
+        sectors(&mut random, 20 * MIB),
+        random_disk(&mut random, 20 * MIB, &[SeSparse], 200),
     );
     let lab = Lab::new(&disk, Some(&base[..]));
     let stall = lab.server.background.write().await;
@@ -311,7 +311,7 @@ async fn a_guest_read_does_not_wait_for_background_requests() {
 
 #[tokio::test]
 async fn foreign_files_and_broken_chains_are_refused() {
-    let disk = Random(1).disk(8192, &[SeSparse], 1);
+    let disk = random_disk(&mut Random(1), 8192, &[SeSparse], 1);
     for (from, to, cause) in [
         ("web-flat", "../db/db-flat", "not a VMDK file beside it"),
         ("web-flat.vmdk", "web.nvram", "not a VMDK file beside it"),
@@ -389,7 +389,7 @@ fn export(size: usize, grains: &[usize]) -> (Vec<u8>, Vec<u8>) {
     let overhead = stream.len();
     stream[64..72].copy_from_slice(&(overhead / 512).to_le_bytes());
     for &number in grains {
-        let data = Random(number as u64).data(GRAIN.min(size - number * GRAIN));
+        let data = sectors(&mut Random(number as u64), GRAIN.min(size - number * GRAIN));
         disk[number * GRAIN..][..data.len()].copy_from_slice(&data);
         stream.extend((number * GRAIN / 512).to_le_bytes());
         stream.extend_from_slice(&vmdk_image(size as u64, &data)[overhead + 8..]);

@@ -342,39 +342,14 @@ fn figures_of_conversion_time_beside_qemu_img() {
 }
 
 pub(crate) mod fuzz {
-    use std::time::{Duration, Instant};
-
     use super::*;
-
-    /// Rounds where no time is given.
-    const ROUNDS: u64 = 300;
 
     /// Returns a seeded random number below its argument.
     pub(crate) type Next<'a> = &'a mut dyn FnMut(usize) -> usize;
 
     /// Runs a target that reports whether its input was accepted. Some inputs must be, and some not.
     pub(crate) fn run(target: impl Fn(Next<'_>) -> bool) {
-        let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-        let first = number("LQX_FUZZ_SEED").unwrap_or(0);
-        let deadline =
-            number("LQX_FUZZ_SECONDS").map(|it| Instant::now() + Duration::from_secs(it));
-        let (mut rounds, mut accepted) = (0, 0);
-        while deadline.map_or(rounds < ROUNDS, |deadline| Instant::now() < deadline) {
-            let seed = first + rounds;
-            let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-            let mut next = |below: usize| {
-                state ^= state >> 12;
-                state ^= state << 25;
-                state ^= state >> 27;
-                (state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32) as usize % below.max(1)
-            };
-            let round = std::panic::AssertUnwindSafe(|| target(&mut next));
-            let result = std::panic::catch_unwind(round);
-            accepted += u64::from(result.unwrap_or_else(|_| panic!("LQX_FUZZ_SEED={seed}")));
-            rounds += 1;
-        }
-        println!("{accepted} of {rounds} accepted");
-        assert!(accepted > rounds / 20 && accepted < rounds);
+        hostd_testing::fuzz(300, |random| target(&mut |limit| random.below(limit)));
     }
 
     /// Changes a few bytes, mostly in headers, and sometimes truncates.

@@ -4,11 +4,12 @@ use anyhow::{Context as _, Result, ensure};
 use api::monitoring::{Alert, Notification, Severity};
 use api::units::Millis;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use tokio::sync::mpsc;
 
 use super::TIMEOUT;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 fn of_rule<'a>(alerts: &'a [Alert], name: &str) -> Option<&'a Alert> {
     let is_named = |it: &&Alert| it.rule.as_ref().is_some_and(|it| it.as_str() == name);
@@ -33,8 +34,7 @@ async fn rules_and_silences_apply_to_the_webhook_with_and_without_quorum() -> Re
         }
     };
 
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(2)?;
     start_vm(&api, "web", "dev-3").await?;
     let set_rule = async |name: &str, levels, seconds: u32| {

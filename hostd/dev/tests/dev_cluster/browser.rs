@@ -4,9 +4,10 @@ use anyhow::{Context as _, Result, ensure};
 use api::ErrorCode;
 use api::client::Client;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
-use super::support::{curl, retry, start_vm};
+use super::support::{curl, start_vm};
 
 #[track_caller]
 fn has(response: &str, expected: &str) {

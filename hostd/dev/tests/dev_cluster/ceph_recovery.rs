@@ -12,11 +12,11 @@ use api::client::Client;
 use api::pools::PoolPhase;
 use api::survey::{Finding, FindingKind};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
 use super::TIMEOUT;
 use super::cluster_keys::{back_up, restore};
-use super::support::retry;
 
 /// One monitor and one OSD. Dropping it kills them.
 struct Ceph {

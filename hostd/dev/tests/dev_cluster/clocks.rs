@@ -1,17 +1,17 @@
 //! Hosts with wrong clocks.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use api::client::Client;
 use api::units::Millis;
 use api::users::SessionCreate;
-use hostd_dev::{ADMIN, DevCluster};
+use hostd_dev::{ADMIN, DevCluster, Timers};
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
 use super::TIMEOUT;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 const DAY: i64 = 86_400;
 
@@ -32,8 +32,7 @@ async fn sign_in(cluster: &DevCluster, host: usize) -> Result<Client> {
 
 #[tokio::test]
 async fn one_wrong_clock_of_three_is_outvoted_and_reported() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 3).await?;
+    let cluster = DevCluster::temporary(3).await?;
     for (host, days, side) in [(0, 3650, "ahead"), (1, -30, "behind")] {
         cluster.hosts[host].shift_clock(days * DAY)?;
         let (name, seconds) = (&cluster.hosts[host].name, days.abs() * DAY);
@@ -57,8 +56,7 @@ async fn one_wrong_clock_of_three_is_outvoted_and_reported() -> Result<()> {
 
 #[tokio::test]
 async fn a_jump_neither_shortens_nor_extends_a_shutdown() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let (api, host) = (cluster.client(0)?, &cluster.hosts[0]);
     host.launcher()?.deaf(true);
     for (vm, offset) in [("ahead", 3600), ("behind", -3600)] {
@@ -74,8 +72,7 @@ async fn a_jump_neither_shortens_nor_extends_a_shutdown() -> Result<()> {
 
 #[tokio::test]
 async fn an_expiring_token_is_reported_until_it_is_replaced() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let request = from_value(json!({"name": "ci", "role": "viewer", "days": 90}))?;
     let mut api = cluster.client(0)?;
     let id = api.token_create(&request).await?.id;
@@ -99,8 +96,12 @@ async fn an_expiring_token_is_reported_until_it_is_replaced() -> Result<()> {
 #[tokio::test]
 async fn an_abandoned_upload_expires_although_the_clock_went_back() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    fs::create_dir(dir.path().join("dev-1"))?;
-    fs::write(dir.path().join("dev-1/short-uploads"), "")?;
+    let upload_idle_max = Duration::from_secs(1);
+    Timers {
+        upload_idle_max,
+        ..Timers::TEST
+    }
+    .store(dir.path())?;
     let cluster = DevCluster::start(dir.path(), 1).await?;
     let api = cluster.client(0)?;
     let spec = json!({
@@ -120,8 +121,7 @@ async fn an_abandoned_upload_expires_although_the_clock_went_back() -> Result<()
 
 #[tokio::test]
 async fn a_vm_that_stops_for_ten_minutes_raises_an_alert_with_the_reason() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let (api, host) = (cluster.client(0)?, &cluster.hosts[0]);
     host.launcher()?.deaf(true);
     start_vm(&api, "deaf", "dev-1").await?;

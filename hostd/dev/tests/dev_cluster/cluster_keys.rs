@@ -24,9 +24,9 @@ use hostd::storage::keyring::{ClusterKey, Keyring};
 use hostd_dev::{ADMIN, DevCluster, DevHost};
 use hostd_fake::PyKmip;
 use hostd_state::records::encryption::{KeyLabel, KeyOwner};
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
-use super::support::retry;
 use super::{TIMEOUT, cluster_update};
 
 const WITNESS: usize = 2;

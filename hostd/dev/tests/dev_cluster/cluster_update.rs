@@ -10,8 +10,9 @@ use api::tasks::TaskKind;
 use api::vms::VmPhase;
 use hostd_dev::DevCluster;
 use hostd_fake::MigrationHold;
+use hostd_testing::retry;
 
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 /// Through `dev-1`, the order is `dev-2`, `dev-3`, `dev-1`.
 pub async fn start(api: &Client, kind: &str) -> Result<()> {
@@ -119,8 +120,7 @@ async fn an_update_survives_a_pause_a_new_leader_and_a_power_cut_of_all_hosts() 
 
 #[tokio::test]
 async fn a_rollback_stops_the_update_and_a_live_update_migrates_nothing() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 2).await?;
+    let mut cluster = DevCluster::temporary(2).await?;
     cluster.add_witness().await?;
     let api = cluster.client(0)?;
     start_vm(&api, "web", "dev-2").await?;

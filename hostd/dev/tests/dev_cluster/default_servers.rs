@@ -6,13 +6,13 @@ use std::net::TcpStream;
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::process::{Child, Command};
 
 use super::TIMEOUT;
 use super::server_certificates::openssl_certificate;
-use super::support::retry;
 
 /// A server, and a cluster of one host.
 struct Site {
@@ -31,7 +31,7 @@ async fn start(server: &str) -> Result<Site> {
     let dir = tempfile::tempdir()?;
     let (certificate, fingerprint) = openssl_certificate(dir.path())?;
     let cluster = DevCluster::start(&dir.path().join("cluster"), 1).await?;
-    let port = hostd_fake::ports::reserve(0)?;
+    let port = hostd_testing::ports::reserve(0)?;
     let child = Command::new("sh")
         .args([
             "-c",

@@ -5,11 +5,12 @@ use std::process::Stdio;
 use anyhow::{Context as _, Result, ensure};
 use api::history::TimelineQuery;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 const PASSWORD: &str = "correct horse";
 

@@ -5,10 +5,10 @@ use std::fs;
 use anyhow::{Result, ensure};
 use api::ids::{TaskId, VmId};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 #[tokio::test]
 async fn an_encrypted_vm_is_suspended_migrated_cloned_and_deployed() -> Result<()> {

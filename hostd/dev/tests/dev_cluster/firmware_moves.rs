@@ -11,10 +11,10 @@ use api::ids::{TaskId, VmId};
 use hostd_dev::DevCluster;
 use hostd_fake::FakeLauncher;
 use hostd_fake::FirmwareHold::{self, AfterClose, AfterOpen, BeforeClose, BeforeOpen};
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 const PHASES: [FirmwareHold; 4] = [BeforeClose, AfterClose, BeforeOpen, AfterOpen];
 const POOLS: [&str; 2] = ["one", "two"];

@@ -12,11 +12,11 @@ use api::vms::{Vm, VmPhase};
 use api::{ErrorCode, endpoints};
 use futures_util::future::try_join_all;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 const ACCEPTED: &str = "accepted-marker";
 const REFUSED: &str = "refused-marker";

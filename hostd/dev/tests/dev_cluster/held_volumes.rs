@@ -2,38 +2,19 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Result, ensure};
 use api::client::Client;
 use api::ids::{TaskId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
 use super::TIMEOUT;
 use super::cluster_keys::{back_up, restore};
-use super::support::retry;
-
-/// Returns the pool's directory.
-pub async fn create_pool(api: &Client, root: &Path, name: &str, kind: Value) -> Result<PathBuf> {
-    let spec = from_value(json!({"name": name, "kind": kind}))?;
-    // A new cluster needs a moment to raise its level.
-    let pool = retry(async || Ok(api.pool_create(&spec).await?)).await?;
-    api.task_wait(pool.task, TIMEOUT).await?;
-    Ok(root.join(format!("exports/{}", pool.object.id)))
-}
-
-pub fn nfs(export: &str) -> Value {
-    json!({"nfs": {"server": "127.0.0.1", "export": export}})
-}
-
-pub async fn create_volume(api: &Client, spec: Value) -> Result<VolumeId> {
-    let spec = from_value(spec)?;
-    let volume = retry(async || Ok(api.volume_create(&spec).await?)).await?;
-    api.task_wait(volume.task, TIMEOUT).await?;
-    Ok(volume.object.id)
-}
+use super::support::{create_pool, create_volume, nfs};
 
 pub async fn start_move(api: &Client, volume: VolumeId, spec: Value) -> Result<TaskId> {
     let spec = from_value(spec)?;
@@ -194,8 +175,7 @@ async fn an_encrypted_lun_is_imported_only_with_its_own_label() -> Result<()> {
 
 #[tokio::test]
 async fn no_vm_starts_with_a_volume_that_is_named_as_incomplete() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     let volume = create_volume(&api, json!({"name": "a", "size": 1})).await?;
     let spec = json!({

@@ -18,8 +18,7 @@ use super::TIMEOUT;
 
 #[tokio::test]
 async fn an_https_server_is_used_only_if_its_certificate_is_trusted() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let site = rcgen::generate_simple_self_signed(["127.0.0.1".into()])?;
     let key = PrivatePkcs8KeyDer::from(site.signing_key.serialize_der());
     let config = ServerConfig::builder().with_no_client_auth();

@@ -2,15 +2,15 @@
 
 use anyhow::{Context as _, Result};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
 use super::TIMEOUT;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 #[tokio::test]
 async fn a_stopped_device_and_a_blue_screen_raise_alerts_that_name_them() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     start_vm(&api, "web", "dev-1").await?;
     let mut console = api.vm_serial("web").await?;
@@ -40,8 +40,7 @@ async fn a_stopped_device_and_a_blue_screen_raise_alerts_that_name_them() -> Res
 #[tokio::test]
 async fn only_a_memory_snapshot_of_an_older_machine_type_warns_of_the_generation_id() -> Result<()>
 {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     for (vm, machine, memory, warns) in [
         ("old", "q35-lqx-3", true, true),

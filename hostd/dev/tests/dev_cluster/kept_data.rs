@@ -9,11 +9,12 @@ use api::client::Client;
 use api::ids::{TaskId, VmId, VolumeId};
 use hostd_dev::{DevCluster, DevHost};
 use hostd_state::Feature;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
 use super::TIMEOUT;
 use super::cluster_keys::{back_up, restore};
-use super::support::retry;
+use super::support::nfs;
 
 /// The stopped VM `db`, with a TPM, a disk of 1 MiB and the snapshot `s`.
 struct Db {
@@ -75,10 +76,6 @@ impl Db {
     }
 }
 
-fn nfs() -> Value {
-    json!({"nfs": {"server": "127.0.0.1", "export": "/vms"}})
-}
-
 /// Waits until the host has checked its volumes, and has nothing left to remove.
 async fn settle(host: &DevHost) -> Result<()> {
     retry(async || {
@@ -106,7 +103,7 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T>, cause: &str) {
 #[tokio::test]
 async fn a_layer_that_returns_is_kept_and_never_bypassed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (cluster, db) = Db::create(dir.path(), nfs()).await?;
+    let (cluster, db) = Db::create(dir.path(), nfs("/vms")).await?;
     let (host, path) = (&cluster.hosts[0], db.file("1.qcow2"));
     let layer = fs::read(&path)?;
     db.wait(db.api.vm_snapshot_delete("db", "s").await?.task)
@@ -139,7 +136,7 @@ async fn a_layer_that_returns_is_kept_and_never_bypassed() -> Result<()> {
 #[tokio::test]
 async fn a_copy_has_the_size_of_the_head_and_replaces_no_other_copy() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (cluster, db) = Db::create(dir.path(), nfs()).await?;
+    let (cluster, db) = Db::create(dir.path(), nfs("/vms")).await?;
     let head = File::options().write(true).open(db.file("1.qcow2"))?;
     let set_size = |bytes: u64| head.write_all_at(&bytes.to_be_bytes(), 24);
     set_size(1 << 40)?;
@@ -188,7 +185,7 @@ async fn a_revert_to_a_missing_snapshot_fails_and_keeps_the_tpm() -> Result<()> 
 #[tokio::test]
 async fn a_restore_keeps_memory_that_was_saved_later() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (cluster, mut db) = Db::create(dir.path(), nfs()).await?;
+    let (cluster, mut db) = Db::create(dir.path(), nfs("/vms")).await?;
     db.start().await?;
     let backup = back_up(&db.api).await?;
     db.wait(db.api.vm_suspend("db").await?.task).await?;
@@ -234,7 +231,7 @@ async fn a_restore_keeps_the_chain_in_the_tags_of_a_shared_lun() -> Result<()> {
 #[tokio::test]
 async fn a_revert_without_its_firmware_files_fails_and_keeps_the_tpm() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (cluster, db) = Db::create(dir.path(), nfs()).await?;
+    let (cluster, db) = Db::create(dir.path(), nfs("/vms")).await?;
     db.start().await?;
     let tpm = cluster.hosts[0]
         .launcher()?
@@ -256,7 +253,7 @@ async fn a_revert_without_its_firmware_files_fails_and_keeps_the_tpm() -> Result
 #[tokio::test]
 async fn a_volume_that_exceeds_its_record_is_not_cut_short() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (_cluster, db) = Db::create(dir.path(), nfs()).await?;
+    let (_cluster, db) = Db::create(dir.path(), nfs("/vms")).await?;
     let head = File::options().write(true).open(db.file("1.qcow2"))?;
     head.write_all_at(&(2_u64 << 20).to_be_bytes(), 24)?;
     assert_fails(db.snapshot("t").await, "instead of 1");

@@ -11,12 +11,11 @@ use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use futures_util::future::try_join_all;
 use hostd::vms::{Launcher as _, Phase};
-use hostd_dev::DevCluster;
+use hostd_dev::{DevCluster, Timers};
 use hostd_state::State;
+use hostd_testing::retry;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{from_value, json};
-
-use super::support::retry;
 
 /// A phase fails if it makes no progress for this long.
 const STALL: Duration = Duration::from_secs(600);
@@ -34,7 +33,12 @@ async fn figures_of_a_host_loss_during_a_nightly_backup() -> Result<()> {
         let cpu = clock_gettime(ClockId::ProcessCPUTime).tv_sec;
         println!("{:.0?}, {cpu} s of CPU: {text}", began.elapsed());
     };
-    std::fs::write(dir.path().join("slow-raft"), "")?;
+    let election = Duration::from_secs(5);
+    Timers {
+        election,
+        ..Timers::REAL
+    }
+    .store(dir.path())?;
     let mut cluster = DevCluster::start(dir.path(), hosts).await?;
     let api = cluster.client(0)?;
     add_storage(&api).await?;

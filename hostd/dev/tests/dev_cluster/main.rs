@@ -40,16 +40,13 @@ mod vcenter;
 mod webhooks;
 mod witness;
 
-use std::time::{Duration, Instant};
-
 use anyhow::Result;
 use api::vms::VmPhase;
 use hostd::vms::Launcher as _;
 use hostd_dev::DevCluster;
+use hostd_testing::{TIMEOUT, retry};
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn three_hosts_share_a_pool_survive_losing_the_leader_and_resume() -> Result<()> {
@@ -109,11 +106,7 @@ async fn three_hosts_share_a_pool_survive_losing_the_leader_and_resume() -> Resu
     cluster.hosts[0].stop();
     assert!(cluster.client(0)?.host_list().await.is_err());
     let zone = from_value(json!({"zone": "rack-2"}))?;
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(error) = api.host_zone_set("dev-2", &zone).await {
-        assert!(Instant::now() < deadline, "no new leader: {error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    retry(async || Ok(api.host_zone_set("dev-2", &zone).await?)).await?;
     cluster.hosts[0].restart().await?;
     drop((api, cluster));
 

@@ -2,7 +2,6 @@
 //! simulated, so that a test can hold a migration at any step.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
@@ -12,6 +11,7 @@ use api::tasks::TaskPhase;
 use hostd::vms::{Launcher as _, MigrationStatus, Migrator as _, VmRequest};
 use hostd_dev::DevCluster;
 use hostd_fake::{FakeLauncher, MigrationHold};
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -73,13 +73,12 @@ impl Fixture {
     }
 
     async fn wait(&self, done: impl AsyncFn() -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        while !done().await? {
+        retry(async || {
             let statuses: Vec<_> = self.hosts.iter().map(|host| host.status(self.vm)).collect();
-            ensure!(Instant::now() < deadline, "timed out: {statuses:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
+            ensure!(done().await?, "{statuses:?}");
+            Ok(())
+        })
+        .await
     }
 
     async fn migrate(&self) -> Result<TaskId> {

@@ -16,12 +16,12 @@ use api::vms::Vm;
 use hostd::vms::{Launcher as _, VmRequest};
 use hostd_dev::DevCluster;
 use hostd_fake::FakeLauncher;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 
 use self::scenario::{FIRST_SLOTS, Fault, HOSTS, SLOT_BYTES, Scenario, Site, TARGET};
 use super::TIMEOUT;
-use super::support::retry;
 
 const POOLS: [&str; 7] = ["local", "nfs", "lvm", "ceph", "iscsi", "replicated", "san"];
 const MIB: u64 = 1 << 20;

@@ -7,18 +7,18 @@ use api::monitoring::{Alert, Notification, Severity};
 use aws_lc_rs::hmac;
 use axum::http::{HeaderMap, StatusCode};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::TIMEOUT;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 const SECRET: &str = "sixteen or more bytes";
 
 #[tokio::test]
 async fn history_follows_a_vm_and_survives_a_restart() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 2).await?;
+    let mut cluster = DevCluster::temporary(2).await?;
     let api = cluster.client(0)?;
     start_vm(&api, "web", "dev-2").await?;
     let first_point = async || {
@@ -87,8 +87,7 @@ async fn failures_raise_alerts_and_reach_the_webhook_even_without_quorum() -> Re
         }
     };
 
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(2)?;
     start_vm(&api, "web", "dev-2").await?;
     let mut console = api.vm_serial("web").await?;
@@ -113,8 +112,7 @@ async fn failures_raise_alerts_and_reach_the_webhook_even_without_quorum() -> Re
 
 #[tokio::test]
 async fn using_the_failover_reserve_raises_an_alert() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 3).await?;
+    let cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(0)?;
     retry(async || Ok(api.reserve_set(&from_value(json!({"hosts": 0}))?).await?)).await?;
     let nfs = json!({"nfs": {"server": "127.0.0.1", "export": "/vms"}});
@@ -159,8 +157,7 @@ async fn using_the_failover_reserve_raises_an_alert() -> Result<()> {
 
 #[tokio::test]
 async fn an_https_webhook_verifies_its_receiver() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     // The host's own API serves as the TLS server.
     let url = format!("https://{}/hook", cluster.hosts[0].address);
@@ -182,8 +179,7 @@ fn severity(alerts: &[Alert], kind: &str) -> Option<Severity> {
 
 #[tokio::test]
 async fn contention_is_exported_and_its_history_survives_a_restart() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 1).await?;
+    let mut cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     start_vm(&api, "cpu-wait", "dev-1").await?;
     retry(async || {

@@ -2,14 +2,12 @@
 
 use anyhow::{Context as _, Result};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
-
-use super::support::retry;
 
 #[tokio::test]
 async fn both_network_endpoints_suspend_failover_unless_only_dns_changes() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 3).await?;
+    let cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(0)?;
     let condition = async |host: &str| -> Result<Option<String>> {
         Ok(api.host_get(host).await?.condition.map(|it| it.code))

@@ -16,10 +16,10 @@ use hostd::protection::points_in_time::{PointsInTime, Request};
 use hostd::storage::point_in_time::{Checkpoint, PointInTime};
 use hostd_dev::DevCluster;
 use hostd_fake::FakeLauncher;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 const MIB: u64 = 1 << 20;
 

@@ -6,11 +6,11 @@ use std::io::Cursor;
 use anyhow::{Context as _, Result};
 use api::pools::evacuation::PoolEvacuate;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 const CONTENT: &[u8] = b"the disk of a template";
 

@@ -2,10 +2,11 @@
 
 use anyhow::{Context as _, Result, ensure};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::support::{curl, retry, start_vm};
+use super::support::{curl, start_vm};
 
 const GRAFANA: &str = include_str!("../../../../docs/operating/grafana.json");
 
@@ -27,7 +28,7 @@ async fn every_grafana_panel_gets_data_from_prometheus() -> Result<()> {
         "static_configs": [{"targets": [cluster.hosts[0].address]}],
     }]});
     std::fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
-    let address = format!("127.0.0.1:{}", hostd_fake::ports::reserve(0)?);
+    let address = format!("127.0.0.1:{}", hostd_testing::ports::reserve(0)?);
     let _prometheus = Command::new(program)
         .args([
             "--config.file=prometheus.yml",

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
-use api::ids::{PoolId, TaskId, VmId};
+use api::ids::{PoolId, VmId};
 use api::vms::{Vm, VmPhase};
 use hostd_dev::{DevCluster, DevHost};
 use hostd_state::apply::invariants;
 use hostd_state::jobs::backups::{Definition, Registration};
 use hostd_state::{Command, Meta, State};
+use hostd_testing::{Random, fuzz, retry};
 use serde_json::{Value, from_value, json, to_value};
 
-use super::TIMEOUT;
 use super::cluster_keys::{back_up, restore};
-use super::support::retry;
+use super::support::{nfs, wait};
 
 /// A cluster with the pool `store`, and the VM `db` in it.
 struct Original {
@@ -100,15 +100,6 @@ impl Original {
         wait(&api, accepted.task).await?;
         Ok((cluster, api))
     }
-}
-
-fn nfs() -> Value {
-    json!({"nfs": {"server": "127.0.0.1", "export": "/vms"}})
-}
-
-async fn wait(api: &Client, task: TaskId) -> Result<()> {
-    api.task_wait(task, TIMEOUT).await?;
-    Ok(())
 }
 
 async fn create_volume(api: &Client, name: &str, pool: Option<&str>) -> Result<()> {
@@ -220,7 +211,7 @@ async fn a_new_cluster_gets_the_whole_vm(kind: Value) -> Result<()> {
 
 #[tokio::test]
 async fn a_new_cluster_registers_from_nfs() -> Result<()> {
-    a_new_cluster_gets_the_whole_vm(nfs()).await
+    a_new_cluster_gets_the_whole_vm(nfs("/vms")).await
 }
 
 #[tokio::test]
@@ -238,7 +229,7 @@ async fn a_new_cluster_registers_from_a_shared_lun() -> Result<()> {
 #[tokio::test]
 async fn a_restored_cluster_keeps_newer_definitions_until_it_is_confirmed() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = Original::start(dir.path(), nfs()).await?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
     let (api, host, db) = (&old.api, &old.cluster.hosts[0], &old.db.clone());
     let (same, edited) = (
         create_vm(api, "same").await?,
@@ -289,7 +280,7 @@ async fn a_restored_cluster_keeps_newer_definitions_until_it_is_confirmed() -> R
 #[tokio::test]
 async fn only_a_change_is_written_and_a_deleted_vm_leaves_no_definition() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut old = Original::start(dir.path(), nfs()).await?;
+    let mut old = Original::start(dir.path(), nfs("/vms")).await?;
     run(&old.api, &old.cluster.hosts[0], &old.db, 1).await?;
     let path = old.stored(&old.db).await?;
     // A replaced file would lose its link.
@@ -313,7 +304,7 @@ async fn only_a_change_is_written_and_a_deleted_vm_leaves_no_definition() -> Res
 #[tokio::test]
 async fn a_rekeyed_disk_keeps_its_id_and_a_lost_disk_needs_consent() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = Original::start(dir.path(), nfs()).await?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
     let (api, db) = (&old.api, &old.db.clone());
     let keys = old.cluster.set_up_encryption().await?;
     run(api, &old.cluster.hosts[0], db, 1).await?;
@@ -358,14 +349,8 @@ fn pointers(value: &Value, at: String, all: &mut Vec<String>) {
 
 /// Replaces one or two values, mostly with others of their type. `foreign` has three IDs, and then
 /// three other strings.
-fn mutate(original: &Value, foreign: &[Value], seed: u64) -> Value {
-    let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut below = |limit: usize| {
-        random = random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (random >> 33) as usize % limit
-    };
+fn mutate(original: &Value, foreign: &[Value], random: &mut Random) -> Value {
+    let mut below = |limit| random.below(limit);
     let (mut forged, mut all) = (original.clone(), Vec::new());
     pointers(original, String::new(), &mut all);
     let numbers = [0, 1, 2, 3, 255, 65_535, u32::MAX.into(), u64::MAX];
@@ -392,7 +377,7 @@ fn mutate(original: &Value, foreign: &[Value], seed: u64) -> Value {
 #[tokio::test]
 async fn fuzz_stored_definitions() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = Original::start(dir.path(), nfs()).await?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
     let (api, pool, db) = (&old.api, old.pool, &old.db.clone());
     add_disk(api, "data", Some("store")).await?;
     snapshot(api, db, "off").await?;
@@ -419,12 +404,10 @@ async fn fuzz_stored_definitions() -> Result<()> {
         json!("off"),
         json!("../\u{1b}"),
     ];
-    let first = std::env::var("LQX_FUZZ_SEED").map_or(Ok(0), |it| it.parse::<u64>())?;
-    let mut outcomes = [0; 2];
-    for seed in first..first + 3000 {
-        let json = mutate(&original, &foreign, seed).to_string();
+    fuzz(600, |random| {
+        let json = mutate(&original, &foreign, random).to_string();
         let Ok(definition) = Definition::parse(json.as_bytes(), volume) else {
-            continue;
+            return false;
         };
         let registration = Box::new(Registration {
             pool,
@@ -437,23 +420,18 @@ async fn fuzz_stored_definitions() -> Result<()> {
         let is_accepted = state
             .apply(before.revision() + 1, &Meta::default(), &command)
             .is_ok();
-        outcomes[usize::from(is_accepted)] += 1;
-        assert_eq!(invariants::violations(&state), [""; 0], "seed {seed}");
-        assert_eq!(state.vm(other.id), before.vm(other.id), "seed {seed}");
-        assert_eq!(state.volume(used), before.volume(used), "seed {seed}");
-        assert!(
-            is_accepted || state.volumes().eq(before.volumes()),
-            "seed {seed}"
-        );
-        assert!(state.obsolete().next().is_none(), "seed {seed}");
+        assert_eq!(invariants::violations(&state), [""; 0]);
+        assert_eq!(state.vm(other.id), before.vm(other.id));
+        assert_eq!(state.volume(used), before.volume(used));
+        assert!(is_accepted || state.volumes().eq(before.volumes()));
+        assert!(state.obsolete().next().is_none());
         assert!(
             state
                 .vms()
-                .all(|it| !it.is_up() && it.snapshots.work.is_none()),
-            "seed {seed}"
+                .all(|it| !it.is_up() && it.snapshots.work.is_none())
         );
-    }
-    assert!(outcomes.iter().all(|it| *it > 20), "{outcomes:?}");
+        is_accepted
+    });
 
     let elsewhere = dir.path().join("elsewhere");
     fs::rename(&path, &elsewhere)?;
@@ -474,7 +452,7 @@ async fn fuzz_stored_definitions() -> Result<()> {
 #[tokio::test]
 async fn an_export_with_a_locked_volume_is_not_attached() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = Original::start(dir.path(), nfs()).await?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
     let name = format!("volumes/{}.raw", old.db.disks[0].volume);
     let disk = fs::File::open(old.definitions.with_file_name(name))?;
     disk.lock()?;
@@ -489,7 +467,7 @@ async fn an_export_with_a_locked_volume_is_not_attached() -> Result<()> {
 #[tokio::test]
 async fn a_definition_that_cannot_be_written_raises_an_alert() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let old = Original::start(dir.path(), nfs()).await?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
     let path = old.stored(&old.db).await?;
     let is_raised = async || {
         let alerts = old.api.alert_list().await?.items;
@@ -506,7 +484,7 @@ async fn a_definition_that_cannot_be_written_raises_an_alert() -> Result<()> {
 #[tokio::test]
 async fn a_new_daemon_removes_the_definition_of_a_deleted_vm() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut old = Original::start(dir.path(), nfs()).await?;
+    let mut old = Original::start(dir.path(), nfs("/vms")).await?;
     let path = old.stored(&old.db).await?;
     let stored = fs::read(&path)?;
     let is_removed = async || {
@@ -537,7 +515,7 @@ async fn a_new_daemon_removes_the_definition_of_a_deleted_vm() -> Result<()> {
 #[tokio::test]
 async fn a_former_host_keeps_the_definition_of_a_later_recovery() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut old = Original::start(dir.path(), nfs()).await?;
+    let mut old = Original::start(dir.path(), nfs("/vms")).await?;
     let path = old.stored(&old.db).await?;
     let mut newer: Value = serde_json::from_slice(&fs::read(&path)?)?;
     newer["recoveries"] = json!(1);

@@ -16,12 +16,12 @@ use hostd_state::State;
 use hostd_state::apply::invariants;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::feature::FLOOR;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use tempfile::TempDir;
 use uuid::Uuid;
 
 use crate::TIMEOUT;
-use crate::support::retry;
 
 const HOST: &str = "host";
 

@@ -15,10 +15,10 @@ use api::pools::Replication;
 use api::pools::replicated::{FailureDomain, PoolDiskPhase, ReplicationHealth};
 use api::system::{PowerAction, PowerRequest};
 use api::vms::VmPhase;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
 use self::fixture::{LIMIT, Site};
-use super::support::retry;
 
 #[track_caller]
 fn refusal<T: std::fmt::Debug>(result: Result<T, ClientError>, code: ErrorCode, text: &str) {

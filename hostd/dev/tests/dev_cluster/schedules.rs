@@ -4,14 +4,14 @@ use anyhow::{Result, ensure};
 use api::units::Millis;
 use api::vms::VmPhase;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 #[tokio::test]
 async fn schedules_run_once_at_their_time_after_the_coordinator_is_lost() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(1)?;
     for vm in ["web", "db"] {
         start_vm(&api, vm, "dev-2").await?;
@@ -54,8 +54,7 @@ async fn schedules_run_once_at_their_time_after_the_coordinator_is_lost() -> Res
 
 #[tokio::test]
 async fn a_jump_to_the_time_of_a_shutdown_raises_an_alert_and_stops_nothing() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     start_vm(&api, "web", "dev-1").await?;
     let hours = Millis::now().0 / 3_600_000 + 3;

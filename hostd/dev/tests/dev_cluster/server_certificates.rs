@@ -8,6 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use api::client::{Client, Fingerprint};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
@@ -15,7 +16,6 @@ use serde_json::{from_value, json};
 use tokio::sync::mpsc;
 
 use super::TIMEOUT;
-use super::support::retry;
 
 /// Writes `cert.pem` and `key.pem`, and returns the certificate and its fingerprint. OpenSSL marks
 /// it as a CA, and adds no subject alternative name.

@@ -5,11 +5,11 @@ use api::client::Client;
 use api::pools::{Datastore, DatastoreAccess, LunScan};
 use api::vms::VmPhase;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 async fn create_pool(api: &Client, settings: Value) -> Result<()> {
     let spec = json!({"name": "san", "kind": {"shared_lun": settings}});
@@ -44,8 +44,7 @@ async fn set_luns(api: &Client, luns: &[&str]) -> Result<Datastore> {
 #[tokio::test]
 async fn a_datastore_needs_consent_grows_and_survives_the_loss_of_its_metadata_owner() -> Result<()>
 {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(0)?;
     let refused = create_pool(&api, json!({"luns": ["naa.5103"]})).await;
     let refused = format!("{:#}", refused.err().context("VMFS was erased")?);

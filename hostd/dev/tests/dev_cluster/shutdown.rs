@@ -4,14 +4,14 @@ use anyhow::{Result, ensure};
 use api::shutdown::{ShutdownPhase, ShutdownRequest};
 use api::vms::VmPhase;
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 
 use super::TIMEOUT;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 #[tokio::test]
 async fn all_hosts_power_off_without_a_client_and_the_running_vms_return() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let api = cluster.client(0)?;
     for (vm, host) in [("web", "dev-1"), ("deaf", "dev-2"), ("idle", "dev-3")] {
         start_vm(&api, vm, host).await?;

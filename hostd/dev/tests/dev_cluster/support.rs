@@ -1,24 +1,39 @@
-//! Fixtures shared by the browser, monitoring and Prometheus tests.
+//! Steps that several tests share.
 
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
-use serde_json::{from_value, json};
+use api::ids::{TaskId, VolumeId};
+use hostd_testing::{TIMEOUT, retry};
+use serde_json::{Value, from_value, json};
 
-use super::TIMEOUT;
+/// Waits for a task to succeed.
+pub async fn wait(api: &Client, task: TaskId) -> Result<()> {
+    api.task_wait(task, TIMEOUT).await?;
+    Ok(())
+}
 
-pub async fn retry<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(100)).await
-            }
-            result => return result,
-        }
-    }
+/// The kind of a pool on the simulated NFS server.
+pub fn nfs(export: &str) -> Value {
+    json!({"nfs": {"server": "127.0.0.1", "export": export}})
+}
+
+/// Creates a pool, and returns the directory that holds it if it is shared.
+pub async fn create_pool(api: &Client, root: &Path, name: &str, kind: Value) -> Result<PathBuf> {
+    let spec = from_value(json!({"name": name, "kind": kind}))?;
+    // A new cluster needs a moment to raise its level.
+    let pool = retry(async || Ok(api.pool_create(&spec).await?)).await?;
+    wait(api, pool.task).await?;
+    Ok(root.join(format!("exports/{}", pool.object.id)))
+}
+
+pub async fn create_volume(api: &Client, spec: Value) -> Result<VolumeId> {
+    let spec = from_value(spec)?;
+    let volume = retry(async || Ok(api.volume_create(&spec).await?)).await?;
+    wait(api, volume.task).await?;
+    Ok(volume.object.id)
 }
 
 pub async fn start_vm(api: &Client, name: &str, host: &str) -> Result<()> {

@@ -6,20 +6,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
-use api::ids::{TaskId, VmId, VolumeId};
+use api::ids::{VmId, VolumeId};
 use api::survey::{Finding, FindingKind, SurveyStart};
 use hostd_dev::{DevCluster, DevHost};
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
-use super::TIMEOUT;
 use super::cluster_keys::{back_up, restore};
-use super::held_volumes::{create_pool, create_volume, nfs, start_move, verdict};
-use super::support::retry;
-
-async fn done(api: &Client, task: TaskId) -> Result<()> {
-    api.task_wait(task, TIMEOUT).await?;
-    Ok(())
-}
+use super::held_volumes::{start_move, verdict};
+use super::support::{create_pool, create_volume, nfs, wait};
 
 /// A VM with a TPM and one disk, which have the same name.
 struct Guest {
@@ -58,25 +53,25 @@ impl Guest {
     }
 
     async fn start(&self, api: &Client) -> Result<()> {
-        done(api, api.vm_start(self.vm).await?.task).await
+        wait(api, api.vm_start(self.vm).await?.task).await
     }
 
     async fn kill(&self, api: &Client) -> Result<()> {
-        done(api, api.vm_kill(self.vm).await?.task).await
+        wait(api, api.vm_kill(self.vm).await?.task).await
     }
 
     async fn snapshot(&self, api: &Client, name: &str) -> Result<()> {
         let spec = from_value(json!({"name": name}))?;
-        done(api, api.vm_snapshot_take(self.vm, &spec).await?.task).await
+        wait(api, api.vm_snapshot_take(self.vm, &spec).await?.task).await
     }
 
     async fn grow(&self, api: &Client) -> Result<()> {
         let spec = from_value(json!({"size": 2}))?;
-        done(api, api.volume_update(self.disk, &spec).await?.task).await
+        wait(api, api.volume_update(self.disk, &spec).await?.task).await
     }
 
     async fn move_to(&self, api: &Client, pool: &str) -> Result<()> {
-        done(
+        wait(
             api,
             start_move(api, self.disk, json!({"pool": pool})).await?,
         )
@@ -137,7 +132,7 @@ async fn vms_that_changed_after_the_backup_start_with_their_latest_disk_and_tpm(
         guest.run(&api, host, 2).await?;
     }
     migrated.start(&api).await?;
-    done(
+    wait(
         &api,
         api.vm_migrate(migrated.vm, &from_value(json!({}))?)
             .await?
@@ -147,7 +142,7 @@ async fn vms_that_changed_after_the_backup_start_with_their_latest_disk_and_tpm(
     migrated.kill(&api).await?;
     migrated.run(&api, &cluster.hosts[1], 2).await?;
     split.start(&api).await?;
-    done(&api, api.vm_suspend(split.vm).await?.task).await?;
+    wait(&api, api.vm_suspend(split.vm).await?.task).await?;
     let old_state = format!("exports/datastores/naa.5101/{}_state0", migrated.vm);
     removed(&dir.path().join(old_state)).await?;
 
@@ -170,7 +165,7 @@ async fn vms_that_changed_after_the_backup_start_with_their_latest_disk_and_tpm(
     assert!(memory.subject == "split" && file.exists(), "{memory:?}");
     api.survey_delete(&from_value(select(memory))?).await?;
     removed(&file).await?;
-    done(&api, api.vm_snapshot_revert(moved.vm, "kept").await?.task).await?;
+    wait(&api, api.vm_snapshot_revert(moved.vm, "kept").await?.task).await?;
     assert_eq!(moved.run(&api, &host, 4).await?, (1, 1));
     assert_eq!(
         host.read_state(hostd_state::apply::invariants::violations)?,
@@ -197,7 +192,7 @@ async fn unknown_data_stays_until_it_is_adopted_or_deleted() -> Result<()> {
     let decrypted = create_volume(&api, spec("decrypted")).await?;
     let backup = back_up(&api).await?;
     let change = json!({"pool": "nas", "encrypted": false});
-    done(&api, start_move(&api, decrypted, change).await?).await?;
+    wait(&api, start_move(&api, decrypted, change).await?).await?;
     let secret = create_volume(&api, spec("secret")).await?;
     let newer = Guest::create(&api, &cluster.hosts[0], "newer", Some("nas")).await?;
 
@@ -261,7 +256,7 @@ async fn a_restored_pool_gets_its_old_chains_and_sizes_and_no_stale_tracking() -
     let nas = create_pool(&api, dir.path(), "nas", nfs("/nas")).await?;
     let target =
         json!({"name": "vault", "passphrase": "correct horse battery", "location": nfs("/vault")});
-    done(
+    wait(
         &api,
         api.backup_target_create(&from_value(target)?).await?.task,
     )
@@ -273,13 +268,13 @@ async fn a_restored_pool_gets_its_old_chains_and_sizes_and_no_stale_tracking() -
     let saved = dir.path().join("saved");
     copy_export(&nas, &saved)?;
 
-    done(&api, api.vm_snapshot_delete(merged.vm, "s").await?.task).await?;
+    wait(&api, api.vm_snapshot_delete(merged.vm, "s").await?.task).await?;
     removed(&nas.join(format!("volumes/{}.1.qcow2", merged.disk))).await?;
     merged.grow(&api).await?;
     tracked.run(&api, host, 2).await?;
     tracked.start(&api).await?;
     let backup = from_value(json!({"vm": "tracked", "target": "vault"}))?;
-    done(&api, api.vm_backup_create(&backup).await?.task).await?;
+    wait(&api, api.vm_backup_create(&backup).await?.task).await?;
     copy_export(&saved, &nas)?;
     let request: SurveyStart = from_value(json!({"pool": "nas"}))?;
     let refused = api.survey_start(&request).await.unwrap_err().to_string();
@@ -292,10 +287,10 @@ async fn a_restored_pool_gets_its_old_chains_and_sizes_and_no_stale_tracking() -
 
     tracked.start(&api).await?;
     let second = api.vm_backup_create(&backup).await?;
-    done(&api, second.task).await?;
+    wait(&api, second.task).await?;
     let spec = from_value(json!({"disk": 0, "name": "check", "pool": "nas"}))?;
     let check = api.vm_backup_restore_disk(second.object.id, &spec).await?;
-    done(&api, check.task).await?;
+    wait(&api, check.task).await?;
     assert_eq!(
         fs::read(nas.join(format!("volumes/{}.raw", check.object.id)))?[0],
         1

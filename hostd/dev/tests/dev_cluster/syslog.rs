@@ -9,12 +9,10 @@ use api::ErrorCode;
 use api::client::Client;
 use api::users::AuditRecord;
 use hostd_dev::DevCluster;
-use hostd_fake::ports;
+use hostd_testing::retry;
 use serde::Deserialize;
 use serde_json::{Value, from_value, json};
 use tokio::process::{Child, Command};
-
-use super::support::retry;
 
 /// A message as rsyslogd has parsed it.
 #[derive(Debug, Deserialize)]
@@ -49,7 +47,10 @@ impl Rsyslog {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".into()])?;
         std::fs::write(dir.join("cert.pem"), identity.cert.pem())?;
         std::fs::write(dir.join("key.pem"), identity.signing_key.serialize_pem())?;
-        let (port, tls_port) = (ports::reserve(0)?, ports::reserve(0)?);
+        let (port, tls_port) = (
+            hostd_testing::ports::reserve(0)?,
+            hostd_testing::ports::reserve(0)?,
+        );
         let udp = UdpSocket::bind("127.0.0.1:0")?;
         udp.connect(udp.local_addr()?)?;
         rustix::net::sockopt::set_socket_reuseaddr(&udp, true)?;

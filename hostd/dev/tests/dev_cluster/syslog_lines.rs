@@ -59,8 +59,7 @@ async fn forward(api: &Client) -> Result<(TcpListener, Value)> {
 
 #[tokio::test]
 async fn messages_end_with_a_line_feed_and_a_released_request_keeps_that() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     let (listener, mut settings) = forward(&api).await?;
     receive(&mut accept(&listener).await?, "127.0.0.1").await?;
@@ -79,8 +78,7 @@ async fn messages_end_with_a_line_feed_and_a_released_request_keeps_that() -> Re
 #[tokio::test]
 #[ignore = "waits ten seconds for an acknowledgement"]
 async fn a_record_that_a_firewall_drops_is_sent_again() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     let (listener, _) = forward(&api).await?;
     let mut forgotten = accept(&listener).await?;

@@ -12,13 +12,13 @@ use api::ups::{UpsPolicy, UpsPower, UpsSpec};
 use api::vms::{VmExit, VmPhase};
 use hostd::vms::{Launcher as _, Phase};
 use hostd_dev::DevCluster;
-use hostd_fake::ports;
+use hostd_testing::retry;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use self::nut::NutServer;
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 /// A server with one UPS that reports only its status. An empty status is stale data.
 struct FakeUps {
@@ -134,8 +134,7 @@ async fn wait_for_guests(api: &Client) -> Result<()> {
 #[tokio::test]
 async fn a_redundant_pair_shuts_the_cluster_down_only_together_and_again_later() -> Result<()> {
     use UpsPower::{Critical, Mains};
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 1).await?;
+    let mut cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     start_vm(&api, "web", "dev-1").await?;
     start_vm(&api, "deaf", "dev-1").await?;
@@ -204,8 +203,7 @@ async fn slow_a_restarted_daemon_remembers_that_contact_was_lost_on_battery() ->
 
 #[tokio::test]
 async fn slow_a_new_leader_ends_the_shutdown_and_later_skips_the_old_one() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let ups = FakeUps::added(&cluster.client(0)?, "a").await?;
     let leader = retry(async || cluster.hosts[0].coordinator()?.context("no leader")).await?;
     let leader = cluster.client(0)?.host_get(leader).await?.name;
@@ -237,8 +235,7 @@ async fn slow_a_new_leader_ends_the_shutdown_and_later_skips_the_old_one() -> Re
 
 #[tokio::test]
 async fn slow_the_vms_start_at_once_if_only_some_hosts_have_rebooted() -> Result<()> {
-    let dir = tempfile::tempdir()?;
-    let mut cluster = DevCluster::start(dir.path(), 3).await?;
+    let mut cluster = DevCluster::temporary(3).await?;
     let (api, launcher) = (cluster.client(0)?, cluster.hosts[0].launcher()?);
     start_vm(&api, "web", "dev-1").await?;
     let ups = FakeUps::added(&api, "a").await?;

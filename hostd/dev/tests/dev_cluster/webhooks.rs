@@ -8,9 +8,10 @@ use api::webhooks::WEBHOOKS_MAX;
 use axum::http::{StatusCode, Uri};
 use hostd_dev::DevCluster;
 use hostd_sys::lock;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 
-use super::support::{retry, start_vm};
+use super::support::start_vm;
 
 const SECRET: &str = "sixteen or more bytes";
 
@@ -43,8 +44,7 @@ async fn receiver() -> Result<(String, Posts)> {
 #[tokio::test]
 async fn each_webhook_gets_its_format_while_another_fails() -> Result<()> {
     let (origin, posts) = receiver().await?;
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     let released = json!({"url": format!("{origin}/json"), "secret": SECRET});
     api.webhook_set(&from_value(released)?).await?;
@@ -105,8 +105,7 @@ async fn each_webhook_gets_its_format_while_another_fails() -> Result<()> {
 #[tokio::test]
 async fn the_routes_without_a_name_manage_only_the_default_webhook() -> Result<()> {
     let (origin, _posts) = receiver().await?;
-    let dir = tempfile::tempdir()?;
-    let cluster = DevCluster::start(dir.path(), 1).await?;
+    let cluster = DevCluster::temporary(1).await?;
     let api = cluster.client(0)?;
     let url = format!("{origin}/slack");
     let slack = from_value(json!({"url": url, "format": "slack"}))?;

@@ -6,11 +6,11 @@ use api::hosts::{HostPhase, Voting};
 use api::pools::PoolPhase;
 use api::vms::{Vm, VmPhase};
 use hostd_dev::DevCluster;
+use hostd_testing::retry;
 use serde_json::{from_value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::TIMEOUT;
-use super::support::retry;
 
 const WITNESS: usize = 2;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::fields::Class;
-use crate::lab::eventually;
 use crate::model::{ANY, State, items, text};
 use crate::recovery::await_survey;
 use crate::run::{Refusal, Run, Site, accepted};
@@ -275,7 +275,7 @@ impl Run<'_> {
         if how == Step::RestoreInstantly && self.lab.storage == "lun" {
             self.check_objects(self.active).await?;
             // The restore's task ends before the copy does.
-            eventually(async || {
+            retry(async || {
                 let volumes = self.api().list("volume_list").await?;
                 let is_copying = volumes.iter().any(|it| !it["copy"].is_null());
                 ensure!(!is_copying, "the copy from the backup does not end");

@@ -1,10 +1,10 @@
 //! The steps that change a VM, its volumes, or the objects to which it refers.
 
 use anyhow::Result;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::fields;
-use crate::lab::eventually;
 use crate::model::{ANY, items, text, token};
 use crate::run::Run;
 use crate::steps::Step;
@@ -393,7 +393,7 @@ impl Run<'_> {
         let api = self.api();
         match api.send(&line, request.clone()).await {
             Err(error) if self.is_old_firmware_state(&error) => {
-                eventually(async || {
+                retry(async || {
                     // The state stays where it is when another disk becomes the first.
                     if !api.attempt("vm_firmware_state_set @vm", keep(&old)).await? {
                         api.send("vm_firmware_state_set @vm", keep(&third)).await?;

@@ -1,10 +1,11 @@
 //! Compares what the API shows with the model.
 
 use anyhow::{Result, ensure};
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::fields::STATUS;
-use crate::lab::{Api, SITES, eventually};
+use crate::lab::{Api, SITES};
 use crate::model::{items, text, token};
 use crate::run::Run;
 use crate::sites::Link;
@@ -20,7 +21,7 @@ impl Run<'_> {
         self.check_guest().await?;
         self.check_kept()?;
         if !self.last_step().is_none_or(Step::is_change) {
-            eventually(async || {
+            retry(async || {
                 let volumes = self.api().list("volume_list").await?;
                 ensure!(
                     volumes.iter().all(|it| it["copy"].is_null()),

@@ -4,9 +4,10 @@ use anyhow::{Result, bail, ensure};
 use api::client::ClientError;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::rules::conflicts::Operation;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
-use crate::lab::{Interruption, eventually};
+use crate::lab::Interruption;
 use crate::model::{ANY, items, text};
 use crate::run::Run;
 use crate::steps::Step;
@@ -55,7 +56,7 @@ impl Run<'_> {
         // A move into a block pool merges the layers of snapshots that the cluster does not know.
         self.kept.clear();
         if is_empty {
-            eventually(async || {
+            retry(async || {
                 let left = Tree::read(&self.pool_path("@p2"))?.marks();
                 ensure!(
                     left.is_empty(),
@@ -102,7 +103,7 @@ impl Run<'_> {
         let (api, request) = (self.api(), json!({"vm": "@vm", "disk": 0}));
         let volume = api.send("vm_backup_attach_disk @backup", request).await?;
         let volume = text(&volume["object"]["id"]);
-        eventually(async || {
+        retry(async || {
             let copy = &api.call(&format!("volume_get {volume}")).await?["copy"];
             ensure!(copy.is_null(), "the copy from the backup does not end");
             Ok(())
@@ -193,7 +194,7 @@ impl Run<'_> {
 
     /// Every task ends, or names what it waits for.
     pub async fn check_tasks(&self) -> Result<()> {
-        eventually(async || {
+        retry(async || {
             let mut tasks = self.api().list("task_list").await?.into_iter();
             match tasks.find(|it| it["phase"] == "running" && it["waiting"].is_null()) {
                 Some(task) => bail!("a task neither ends nor names a wait: {task}"),

@@ -10,9 +10,10 @@ use std::os::unix::fs::FileExt as _;
 use anyhow::{Context as _, Result, ensure};
 use api::ids::{VmId, VolumeId};
 use hostd_fake::FakeLauncher;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
-use crate::lab::{Api, SITES, TIMEOUT, eventually};
+use crate::lab::{Api, SITES, TIMEOUT};
 use crate::model::{text, token};
 use crate::run::Run;
 use crate::steps::Step;
@@ -104,7 +105,7 @@ pub async fn export(api: &Api, volume: &str) -> Result<Value> {
     let line = format!("volume_export {volume}");
     let export = api.send(&line, json!({"format": "raw"})).await?;
     let (host, id) = (text(&export["host"]), text(&export["id"]));
-    eventually(async || {
+    retry(async || {
         let export = api.call(&format!("export_get {host} {id}")).await?;
         ensure!(export["phase"] != "preparing", "the export does not start");
         Ok(())

@@ -12,6 +12,7 @@ use api::names::Ref;
 use futures_util::future::try_join_all;
 use hostd_dev::{DevCluster, DevHost};
 use hostd_fake::FakeLauncher;
+use hostd_testing::retry;
 use serde_json::{Value, from_value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Mutex, Semaphore};
@@ -106,7 +107,7 @@ impl Lab {
         }))?;
         let host = DevHost::start(&self.path(""), name, Some(invitation)).await?;
         cluster.hosts.push(host);
-        eventually(async || cluster.check_ready().await).await
+        retry(async || cluster.check_ready().await).await
     }
 
     pub async fn lose_hosts(&self) -> Result<()> {
@@ -154,7 +155,7 @@ pub async fn start_cluster(dir: &Path, site: &str) -> Result<(DevCluster, Api)> 
     };
     // A new cluster needs a moment to raise its level.
     let silver = json!({"name": "silver"});
-    eventually(async || api.create("resource_pool", "@silver", silver.clone()).await).await?;
+    retry(async || api.create("resource_pool", "@silver", silver.clone()).await).await?;
     let spec = json!({"name": "vault", "passphrase": PASSPHRASE, "location": nfs("vault")});
     api.create("backup_target", "@vault", spec).await?;
     // Only a mapping finds this network at the other site.
@@ -247,7 +248,7 @@ impl Api {
                 for host in &mut cluster.hosts {
                     host.restart_daemon().await?;
                 }
-                eventually(async || cluster.check_ready().await).await?;
+                retry(async || cluster.check_ready().await).await?;
             }
         }
         Ok(())
@@ -343,17 +344,5 @@ fn replace(value: &mut Value, by: &dyn Fn(&str) -> Option<String>) {
         Value::Array(list) => list.iter_mut().for_each(|it| replace(it, by)),
         Value::Object(map) => map.values_mut().for_each(|it| replace(it, by)),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
-}
-
-/// Waits for work that has no task.
-pub async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let (deadline, mut pause) = (Instant::now() + TIMEOUT / 2, Duration::from_millis(10));
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(pause).await,
-            result => return result,
-        }
-        pause = Duration::from_millis(300).min(pause * 2);
     }
 }

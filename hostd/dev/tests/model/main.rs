@@ -43,12 +43,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use futures_util::{StreamExt as _, stream};
+use hostd_testing::Random;
 use tokio::sync::OnceCell;
 
 use self::lab::Lab;
 use self::report::Report;
 use self::run::Run;
-use self::steps::{Random, Sequence};
+use self::steps::Sequence;
 
 /// Sequences leave their objects behind, which slows a cluster down.
 const SEQUENCES_PER_LAB: usize = 16;

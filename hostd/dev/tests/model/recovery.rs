@@ -11,10 +11,11 @@ use api::client::Client;
 use api::recovery::{BackupCreate, RestoreHead};
 use api::users::Secret;
 use hostd_dev::DevHost;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::fields;
-use crate::lab::{Api, PASSPHRASE, eventually};
+use crate::lab::{Api, PASSPHRASE};
 use crate::model::{ANY, STORES, State, items, text};
 use crate::repository::{REPOSITORY, Stored};
 use crate::run::{Run, Site};
@@ -172,7 +173,7 @@ impl Run<'_> {
             fs::create_dir(self.lab.path(&name))?;
             fs::write(self.lab.path(&name).join("api-port"), port.to_string())?;
         }
-        eventually(async || DevHost::start(&self.lab.path(""), &name, None).await).await
+        retry(async || DevHost::start(&self.lab.path(""), &name, None).await).await
     }
 
     /// The ISO image and the VM without disks were stored only on the lost hosts.
@@ -396,7 +397,7 @@ impl Run<'_> {
             .await?;
             self.kept.clear();
         }
-        eventually(async || {
+        retry(async || {
             let mut left = await_survey(self.api()).await?;
             left.retain(|it| it["deleting"] == true);
             ensure!(left.is_empty(), "a deletion does not end: {}", json!(left));
@@ -408,7 +409,7 @@ impl Run<'_> {
 
 /// Returns the findings.
 pub async fn await_survey(api: &Api) -> Result<Vec<Value>> {
-    eventually(async || {
+    retry(async || {
         let survey = api.call("survey_get").await?;
         let pending = items(&survey["pending"]);
         let has_ended = pending.is_empty() && survey["running"] == false;
@@ -439,7 +440,7 @@ pub async fn back_up_configuration(api: &Api) -> Result<Vec<u8>> {
 pub async fn restore_on(host: &DevHost, configuration: &[u8]) -> Result<()> {
     let head = RestoreHead {
         passphrase: Secret(PASSPHRASE.to_owned()),
-        setup_token: eventually(async || host.setup_token().await).await?,
+        setup_token: retry(async || host.setup_token().await).await?,
     };
     let client = Client::https(&host.address.to_string(), host.fingerprint)?;
     client.system_restore(&head, configuration).await?;

@@ -4,10 +4,11 @@ use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::guest::export;
-use crate::lab::{Api, eventually, nfs};
+use crate::lab::{Api, nfs};
 use crate::model::{State, text};
 use crate::run::Run;
 use crate::steps::Step;
@@ -87,7 +88,7 @@ impl Run<'_> {
     }
 
     pub async fn await_idle_target(&self) -> Result<()> {
-        eventually(async || {
+        retry(async || {
             let target = self.sites[0].api.call("backup_target_get @vault").await?;
             ensure!(target["tasks"] == json!([]), "the backup target stays busy");
             Ok(())
@@ -106,7 +107,7 @@ impl Run<'_> {
         else {
             return Ok(());
         };
-        let snapshot = eventually(async || {
+        let snapshot = retry(async || {
             let mut backup = site.api.call(&format!("vm_backup_get {id}")).await?;
             ensure!(
                 backup["phase"] == "ready",

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use api::units::Millis;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
 use crate::fields::Class;
-use crate::lab::eventually;
 use crate::model::text;
 use crate::run::Run;
 use crate::steps::Step;
@@ -66,7 +66,7 @@ impl Run<'_> {
     async fn replace_snapshot(&self, schedule: &str) -> Result<String> {
         let before = self.snapshots_with("schedule", schedule).await?;
         self.api().call(&format!("schedule_run {schedule}")).await?;
-        eventually(async || {
+        retry(async || {
             let mut own = self.snapshots_with("schedule", schedule).await?;
             ensure!(own.len() == 1 && own != before, "the schedule has {own:?}");
             Ok(own.remove(0))
@@ -107,7 +107,7 @@ impl Run<'_> {
 
     /// Moves the clocks on in small steps, which count as elapsed time, until a snapshot is gone.
     async fn await_expiry(&self, name: &str, mut shift: i64) -> Result<()> {
-        eventually(async || {
+        retry(async || {
             shift += 10;
             self.shift_all(shift).await?;
             let left = self.snapshots_with("name", name).await?;
@@ -173,7 +173,7 @@ impl Run<'_> {
         let start = owner.send("schedule_create", spec("start")).await?;
         for (schedule, phase) in [(&stop, "stopped"), (&start, "running")] {
             (api.call(&format!("schedule_run {}", text(&schedule["id"])))).await?;
-            eventually(async || {
+            retry(async || {
                 let vm = api.call("vm_get @vm").await?;
                 ensure!(vm["phase"] == phase, "the VM is {}", vm["phase"]);
                 Ok(())
@@ -191,7 +191,7 @@ impl Run<'_> {
 
         let wait_ms = stop["next_run_at"].as_i64().unwrap_or_default() - Millis::now().0 as i64;
         self.shift_all(wait_ms / 1000 + 1).await?;
-        eventually(async || {
+        retry(async || {
             let now = api
                 .call(&format!("schedule_get {}", text(&stop["id"])))
                 .await?;

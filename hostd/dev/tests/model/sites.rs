@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use api::client::ClientError;
+use hostd_testing::retry;
 use serde_json::{Value, json};
 
-use crate::lab::{Api, SITES, eventually};
+use crate::lab::{Api, SITES};
 use crate::model::{State, items, text};
 use crate::run::Run;
 use crate::steps::Step;
@@ -79,7 +80,7 @@ impl Run<'_> {
             }
         }
         self.link = Link::Standby;
-        let arrival = eventually(async || {
+        let arrival = retry(async || {
             let source = replica(self.api(), "vm", "@vm").await?;
             let is_sent = |it: &Value| match has_jumped {
                 true => !earlier.contains(&it["point_at"]),
@@ -113,7 +114,7 @@ impl Run<'_> {
         self.api().send("site_update peer", rules).await?;
         drop(protected);
         let (api, name) = (&mut self.sites[1].api, text(&vm["name"]));
-        let standby = eventually(async || replica(api, "name", &name).await).await?;
+        let standby = retry(async || replica(api, "name", &name).await).await?;
         api.bind("@vm", &standby["vm"]);
         for (index, site) in self.sites.iter_mut().enumerate() {
             let plan = json!({
@@ -171,7 +172,7 @@ impl Run<'_> {
         let send = async || self.sites[site].api.send(line, request.clone()).await;
         match send().await {
             Err(error) if matches!(error.downcast_ref(), Some(ClientError::Refused { .. })) => {
-                eventually(send).await?;
+                retry(send).await?;
                 self.outcome.add("needs a retry", format!("{error:#}"));
                 Ok(())
             }
@@ -186,7 +187,7 @@ impl Run<'_> {
         drop(protected);
         self.link = Link::Deleted;
         let api = &self.sites[1 - self.active].api;
-        eventually(async || {
+        retry(async || {
             let standby = replica(api, "vm", "@vm").await?;
             ensure!(
                 standby["peer_role"] != "source",

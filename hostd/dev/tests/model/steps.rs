@@ -1,6 +1,7 @@
 //! The steps, and the generators of sequences. A run skips the steps that do not apply.
 
 use anyhow::{Context as _, Result};
+use hostd_testing::Random;
 
 use self::Step::*;
 use crate::fields::SETTINGS;
@@ -487,23 +488,4 @@ pub fn parse(text: &str) -> Result<Sequence> {
         (all.find(|it| it.name() == name)).with_context(|| format!("unknown step `{name}`"))
     };
     text.split_terminator(',').map(find).collect()
-}
-
-/// SplitMix64.
-pub struct Random(pub u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % limit as u64) as usize
-    }
-
-    fn shuffled<T>(&mut self, mut steps: Vec<T>) -> Vec<T> {
-        for last in 1..steps.len() {
-            steps.swap(last, self.below(last + 1));
-        }
-        steps
-    }
 }

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use hostd_testing::retry;
 
 use crate::guest::BLOCK_BYTES;
-use crate::lab::{LUN, eventually};
+use crate::lab::LUN;
 use crate::run::Run;
 
 /// A copy of a directory. Subdirectories have no contents.
@@ -98,7 +99,7 @@ impl Run<'_> {
     /// Hosts store a VM's definition shortly after a change, without a task.
     pub async fn await_quiet_pools(&self) -> Result<()> {
         let read = |pool| Tree::read(&self.pool_path(pool));
-        eventually(async || {
+        retry(async || {
             let before = (read("@p1")?, read("@p2")?);
             tokio::time::sleep(Duration::from_secs(1)).await;
             ensure!(before == (read("@p1")?, read("@p2")?), "idle pools change");

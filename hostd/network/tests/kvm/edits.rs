@@ -85,5 +85,5 @@ async fn the_gateway_and_its_services_follow_the_subnet_and_nat() {
 
     network.options.nat = false;
     reconcile(&links, &network).await;
-    crate::lab::until(|| !serves_dns()).await;
+    hostd_testing::until(async || !serves_dns()).await;
 }

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use api::system::NetworkSettings;
 use hostd_network::address::Management;
+use hostd_testing::until;
 
 use crate::frames::{frame, icmpv6, udp};
 use crate::host::on_nic0;
-use crate::lab::{Node, bridged, driver, firewall_plan, load, tagged, until};
+use crate::lab::{Node, bridged, driver, firewall_plan, load, tagged};
 
 const HOST: [u8; 6] = [2, 0, 0, 0, 0, 7];
 
@@ -79,20 +80,20 @@ async fn only_the_management_network_reaches_the_host() {
     let start = |settings| Management::start(settings, None, run.path().join("dns")).unwrap();
     let (management, task) = start(on_nic0());
     let open = ["ARP", "IPv4", "no source", "IPv6", "router advertisement"];
-    until(|| openings(&host, &guest, "eth0") == open).await;
+    until(async || openings(&host, &guest, "eth0") == open).await;
 
     // A restarted daemon does not close the link for a moment, which would drop its IPv6 state.
     task.abort();
     drop(management);
     let (management, _) = start(on_nic0());
-    until(|| management.state().address.is_some()).await;
+    until(async || management.state().address.is_some()).await;
     assert!(host.run("ip -6 route", "").contains("fe80::99"));
 
     let vlan = Some(10);
     management
         .set(NetworkSettings { vlan, ..on_nic0() })
         .unwrap();
-    until(|| openings(&host, &guest, "eth0") == ["no source", "two tags"]).await;
+    until(async || openings(&host, &guest, "eth0") == ["no source", "two tags"]).await;
     load(&firewall_plan(&[&network]));
     for (machine, link) in [(&guest, "eth0"), (&switch, "eth0"), (&switch, "eth1")] {
         assert_eq!(openings(&host, machine, link), [""; 0], "{link}");

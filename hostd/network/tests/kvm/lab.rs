@@ -212,18 +212,6 @@ pub fn load(plan: &FirewallPlan) {
     Firewall::new(run.path().into()).apply(plan).unwrap();
 }
 
-/// Waits for a condition, and lets the product's tasks run meanwhile.
-#[track_caller]
-pub fn until(mut done: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    let (caller, deadline) = (std::panic::Location::caller(), Instant::now() + PATIENCE);
-    async move {
-        while !done() {
-            assert!(Instant::now() < deadline, "timed out at {caller}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
 pub fn bridged(uplink: &str, vlan: Option<u16>) -> NetworkPlan {
     let mut plan = plan(PlanKind::Uplink {
         nic: uplink.to_owned(),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use api::system::{AddressMode, NetworkSettings};
 use hostd_network::address::{Management, Phase};
+use hostd_testing::until;
 
 use crate::host::on_nic0;
-use crate::lab::{Node, until};
+use crate::lab::Node;
 
 struct Server(Child);
 
@@ -27,7 +28,7 @@ impl Server {
             .stderr(Stdio::null());
         let server = Self(node.enter(|| command.spawn()).unwrap());
         let sockets = || node.enter(|| std::fs::read_to_string("/proc/thread-self/net/udp"));
-        until(|| sockets().unwrap().contains(":0043 ")).await;
+        until(async || sockets().unwrap().contains(":0043 ")).await;
         server
     }
 }
@@ -41,8 +42,8 @@ impl Drop for Server {
 
 /// Skips the waits for a server that does not exist.
 #[track_caller]
-fn skip_until(done: impl FnMut() -> bool) -> impl Future<Output = ()> {
-    let waiting = until(done);
+fn skip_until(mut done: impl FnMut() -> bool) -> impl Future<Output = ()> {
+    let waiting = until(async move || done());
     async {
         tokio::time::pause();
         waiting.await;
@@ -51,11 +52,11 @@ fn skip_until(done: impl FnMut() -> bool) -> impl Future<Output = ()> {
 }
 
 /// Skips to the host's next attempt to reach a server.
-async fn until_asked(done: impl FnMut() -> bool) {
+async fn until_asked(mut done: impl FnMut() -> bool) {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(10)).await;
     tokio::time::resume();
-    until(done).await;
+    until(async || done()).await;
 }
 
 #[tokio::test]
@@ -79,7 +80,7 @@ async fn the_last_lease_is_used_until_a_server_or_its_new_owner_objects() {
     };
     let server = Server::start(&lan, 20).await;
     let (management, task) = boot();
-    until(|| has(&management, 20)).await;
+    until(async || has(&management, 20)).await;
 
     // The lease expires while the server is down.
     drop(server);
@@ -113,7 +114,7 @@ async fn the_last_lease_is_used_until_a_server_or_its_new_owner_objects() {
     let _ = task.await;
     let server = Server::start(&lan, 21).await;
     let (management, task) = boot();
-    until(|| has(&management, 21)).await;
+    until(async || has(&management, 21)).await;
 
     // A replacement NIC has no claim to the address.
     drop(server);

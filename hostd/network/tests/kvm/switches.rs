@@ -7,10 +7,11 @@ use api::host_network::{BondMode, HostInterface};
 use api::system::NetworkSettings;
 use hostd_network::Links as _;
 use hostd_network::address::Management;
+use hostd_testing::until;
 
 use crate::frames::{EXPERIMENT, frame, igmp, udp};
 use crate::host::bonded;
-use crate::lab::{Node, bridged, driver, firewall_plan, load, tagged, until};
+use crate::lab::{Node, bridged, driver, firewall_plan, load, tagged};
 
 #[tokio::test]
 async fn spanning_tree_frames_of_guests_do_not_reach_the_uplink() {
@@ -36,7 +37,7 @@ async fn spanning_tree_frames_of_guests_do_not_reach_the_uplink() {
             guests.map(|(wire, tags, _)| wire.delivers(&frame(to, tags, &bpdu), &uplink)),
         )
     };
-    until(|| passes(ieee) == [true; 3] && passes(pvst) == [true; 3]).await;
+    until(async || passes(ieee) == [true; 3] && passes(pvst) == [true; 3]).await;
 
     // The guests are already connected, and none has anti-spoofing or a security group.
     load(&firewall_plan(&[&native, &access, &trunk]));
@@ -61,12 +62,12 @@ async fn a_querier_on_one_vlan_does_not_stop_multicast_on_another() {
         std::thread::sleep(Duration::from_millis(150));
         uplink.delivers(&frame([1, 0, 0x5e, 1, 1, 1], &[30], &stream), &receiver)
     };
-    until(arrives).await;
+    until(async || arrives()).await;
     assert!(arrives());
 
     // An earlier release created the bridge with snooping.
     host.ip("link set lqxsw0 type bridge mcast_snooping 1");
-    until(|| !arrives()).await;
+    until(async || !arrives()).await;
     driver().ensure(network).await.unwrap();
     assert!(arrives());
 }
@@ -92,7 +93,7 @@ async fn a_bond_failover_announces_guests_and_host_interfaces_on_their_vlans() {
     host.ip("link set nic0 address 02:00:00:00:00:07");
     let run = tempfile::tempdir().unwrap();
     let (management, _) = Management::start(settings, None, run.path().join("dns")).unwrap();
-    until(|| management.state().address.is_some()).await;
+    until(async || management.state().address.is_some()).await;
     let storage = host.run("ip -brief link show lqi-san", "").replace(':', "");
     let storage = storage.split_whitespace().nth(2).unwrap().to_owned();
 
@@ -114,7 +115,7 @@ async fn a_bond_failover_announces_guests_and_host_interfaces_on_their_vlans() {
     for (guest, tags, last) in [(&silent, &[][..], 1), (&router, &[30], 2)] {
         let mut hello = frame([0xff; 6], tags, &EXPERIMENT);
         hello[11] = last;
-        until(|| guest.wire("eth0").delivers(&hello, &old_port)).await;
+        until(async || guest.wire("eth0").delivers(&hello, &old_port)).await;
     }
     // As after five minutes of silence.
     host.run(
@@ -131,7 +132,7 @@ async fn a_bond_failover_announces_guests_and_host_interfaces_on_their_vlans() {
         "020000000002 v30".to_owned(),
     ]);
     let mut seen = BTreeSet::new();
-    until(|| {
+    until(async || {
         for (link, wire) in &wires {
             let frames = wire.received();
             let rarp = frames.iter().filter(|it| it[12..14] == [0x80, 0x35]);
@@ -148,12 +149,12 @@ async fn a_bond_failover_announces_guests_and_host_interfaces_on_their_vlans() {
 
     // After an outage of both links, the guests may run elsewhere. Only the host is announced.
     switch.ip("link set eth1 down");
-    until(|| host.run("ip link show bond-lan", "").contains("NO-CARRIER")).await;
+    until(async || host.run("ip link show bond-lan", "").contains("NO-CARRIER")).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     switch.ip("link set eth1 up");
     let wire = switch.wire("eth1");
     let mut senders = Vec::new();
-    until(|| {
+    until(async || {
         let frames = wire.received();
         let rarp = frames.iter().filter(|it| it[12..14] == [0x80, 0x35]);
         senders.extend(rarp.map(|it| hex::encode(&it[6..12])));

@@ -15,8 +15,9 @@ use hostd_network::firewall::FirewallPlan;
 use hostd_network::policy::{Port, Remote, Rule};
 use hostd_network::{NetworkPlan, PlanKind};
 use hostd_state::rules::networks::Subnet;
+use hostd_testing::until;
 
-use crate::lab::{Node, bridged, driver, firewall_plan, load, plan, until};
+use crate::lab::{Node, bridged, driver, firewall_plan, load, plan};
 
 const MAX: &str = "/proc/sys/net/netfilter/nf_conntrack_max";
 const SIZE: usize = 120;
@@ -128,8 +129,10 @@ async fn ports_get_a_share_of_the_table_and_the_host_works_when_it_is_full() {
     );
     add_port(&mut firewall, &nat, 4, &[]);
     load(&firewall);
-    until(|| connects(&lan, &nas, "192.0.2.3:80") && connects(&tenant, &lan, "192.0.2.1:443"))
-        .await;
+    until(async || {
+        connects(&lan, &nas, "192.0.2.3:80") && connects(&tenant, &lan, "192.0.2.1:443")
+    })
+    .await;
     assert_eq!(saturated(&firewall).unwrap(), BTreeSet::new());
 
     // Incoming and outgoing connections add up to a port's share.
@@ -169,7 +172,7 @@ async fn ports_get_a_share_of_the_table_and_the_host_works_when_it_is_full() {
         (&host, &nas, "192.0.2.3:2049"),
         (&nas, &host, "192.0.2.7:443"),
     ] {
-        until(|| connects(client, server, address)).await;
+        until(async || connects(client, server, address)).await;
     }
     // The security groups still apply to untracked connections.
     assert!(!connects(&host, &nas, "192.0.2.3:3260"));
@@ -183,5 +186,5 @@ async fn ports_get_a_share_of_the_table_and_the_host_works_when_it_is_full() {
     firewall.policy.ports[0].active = true;
     firewall.saturated = saturated(&firewall).unwrap();
     load(&firewall);
-    until(|| connects(&lan, &proxy, "192.0.2.2:80")).await;
+    until(async || connects(&lan, &proxy, "192.0.2.2:80")).await;
 }

@@ -32,13 +32,10 @@ impl CutDisk {
 
     /// What the medium has after the cut.
     pub(super) fn tear(&self) {
-        let mut dice = self.seed;
+        let mut random = hostd_testing::Random(self.seed);
         for (offset, before) in self.pending.borrow().iter().rev() {
             for (index, sector) in before.chunks(512).enumerate() {
-                // splitmix64
-                dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-                let mixed = (dice ^ (dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                if (mixed >> 40) & 1 == 0 {
+                if random.once_in(2) {
                     self.real
                         .write_at(offset + index as u64 * 512, sector)
                         .unwrap();

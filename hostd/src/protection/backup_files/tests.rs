@@ -1,7 +1,7 @@
 //! Scripted guests, honest and hostile. The clock is paused, so time limits pass at once.
 
 use std::io::Read;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::backup_files::{BackupFileListing, INCOMPLETE, OMISSIONS_NAME};
 use futures_util::{FutureExt, TryStreamExt};
@@ -439,27 +439,10 @@ mod fuzz {
 
     #[test]
     fn fuzz_replies_of_the_guest_that_reads_a_backup() {
-        let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-        let first = number("LQX_FUZZ_SEED").unwrap_or(0);
-        let deadline =
-            number("LQX_FUZZ_SECONDS").map(|it| Instant::now() + Duration::from_secs(it));
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
-        let (mut rounds, mut accepted) = (0, 0);
-        while deadline.map_or(rounds < ROUNDS, |deadline| Instant::now() < deadline) {
-            let seed = first + rounds;
-            let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-            let bytes = frames(&mut |below| {
-                state ^= state >> 12;
-                state ^= state << 25;
-                state ^= state >> 27;
-                (state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32) as usize % below
-            });
-            let result =
-                runtime.block_on(std::panic::AssertUnwindSafe(round(bytes)).catch_unwind());
-            accepted += u64::from(result.unwrap_or_else(|_| panic!("LQX_FUZZ_SEED={seed}")));
-            rounds += 1;
-        }
-        assert!(0 < accepted && accepted < rounds, "{accepted} of {rounds}");
+        hostd_testing::fuzz(ROUNDS, |random| {
+            runtime.block_on(round(frames(&mut |limit| random.below(limit))))
+        });
     }
 }

@@ -18,8 +18,9 @@ use hostd_backup::{
 use hostd_state::Fault;
 use hostd_state::records::backups::{Access, DAMAGED, Job, Work};
 use hostd_sys::fault;
+use hostd_sys::timers;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::{Backups, refusal, sites, superseded};
@@ -326,7 +327,7 @@ async fn run_watched<T: Send + 'static>(
 
 async fn until_unresponsive(path: &Path) {
     loop {
-        sleep(PROBE_INTERVAL).await;
+        timers::pause(PROBE_INTERVAL).await;
         let path = path.to_owned();
         // The work itself reports errors; only a probe that hangs matters here.
         let probe = on_thread(move || Ok(rustix::fs::statvfs(&path).is_ok()));

@@ -238,13 +238,8 @@ fn a_snapshot_with_two_branches_is_merged_by_a_later_deletion() {
 #[test]
 fn any_order_of_snapshots_and_disk_changes_leaves_whole_volumes() {
     for seed in 0..40_u64 {
-        let (mut world, mut random) = (web(), seed);
-        let mut below = |count: usize| {
-            random = random
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1);
-            (random >> 33) as usize % count
-        };
+        let (mut world, mut random) = (web(), hostd_testing::Random(seed));
+        let mut below = |count| random.below(count);
         let finish = |world: &mut World| {
             while world.vm(WEB).snapshots.work.is_some() {
                 report(world, Report::Ready);

@@ -37,8 +37,6 @@ mod files;
 mod iscsi;
 mod lvm;
 mod multipath;
-#[cfg(test)]
-pub(crate) mod mutation;
 pub(crate) mod program;
 mod reservations;
 pub mod san;

@@ -3,9 +3,9 @@
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::time::Instant;
 
 use hostd::vms::reader::{self, ReaderDisk, ReaderGuest, ReaderVm};
+use hostd_testing::eventually;
 
 use super::*;
 
@@ -13,15 +13,6 @@ use super::*;
 const DAEMON: &str = "LQX_TEST_READER_DAEMON";
 const NAME: &str = "jail::reader::a_reader_is_no_vm_and_ends_with_its_handle_or_its_daemon";
 const FIRST_SLOT: &str = "readers/00000000-0000-0000-0000-000000000000";
-
-#[track_caller]
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "the condition is never met");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 /// Boots a guest with as many disks as a VM can have. Also returns their sockets.
 fn boot(folder: &Path) -> Option<(Box<dyn ReaderVm>, Vec<UnixStream>)> {
@@ -41,11 +32,11 @@ fn boot(folder: &Path) -> Option<(Box<dyn ReaderVm>, Vec<UnixStream>)> {
     let pairs = pairs.map(|(ours, theirs)| (ours, ReaderDisk::new(theirs.into(), 1 << 40)));
     let (sockets, disks) = pairs.unzip();
     let vm = reader::start(config, guest, disks).unwrap();
-    wait_until(|| {
+    assert!(eventually(|| {
         assert_eq!(vm.exit(), None);
         let output = fs::read(folder.join(FIRST_SLOT).join("output")).unwrap();
         output.windows(3).any(|it| it == b"OK\n")
-    });
+    }));
     Some((vm, sockets))
 }
 
@@ -63,7 +54,10 @@ async fn a_reader_is_no_vm_and_ends_with_its_handle_or_its_daemon() {
     daemon.args(["--exact", NAME]).env(DAEMON, folder.path());
     assert_eq!(daemon.status().unwrap().code(), Some(42));
     let slot = folder.path().join(FIRST_SLOT);
-    wait_until(|| UnixStream::connect(slot.join("control.sock")).is_err());
+    assert!(eventually(|| UnixStream::connect(
+        slot.join("control.sock")
+    )
+    .is_err()));
 
     // The next daemon uses the same slot.
     let (vm, mut sockets) = boot(folder.path()).unwrap();
@@ -77,5 +71,5 @@ async fn a_reader_is_no_vm_and_ends_with_its_handle_or_its_daemon() {
     drop(vm);
     (sockets[0].set_read_timeout(Some(Duration::from_secs(60)))).unwrap();
     assert_eq!(sockets[0].read(&mut [0]).unwrap(), 0);
-    wait_until(|| cgroup.as_ref().is_none_or(|it| !it.exists()));
+    assert!(eventually(|| cgroup.as_ref().is_none_or(|it| !it.exists())));
 }

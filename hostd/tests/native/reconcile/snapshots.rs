@@ -174,14 +174,8 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
     for seed in 1..60_u32 {
         let world = World::new();
         world.settle().await;
-        let mut dice = seed;
-        let mut roll = |sides: u32| {
-            // Marsaglia's xorshift.
-            dice ^= dice << 13;
-            dice ^= dice >> 17;
-            dice ^= dice << 5;
-            dice % sides
-        };
+        let mut random = hostd_testing::Random(seed.into());
+        let mut roll = |sides: u32| random.below_u64(sides.into()) as u32;
         let mut contents = Contents::from([(0, BTreeMap::new())]);
         let mut kept: BTreeMap<String, BTreeMap<u32, u32>> = BTreeMap::new();
         for turn in 0..60 {

@@ -1,7 +1,6 @@
 //! Seeded mutations of valid replies: the parser must not panic, and its errors stay printable.
 
-use std::panic::catch_unwind;
-use std::time::{Duration, Instant};
+use hostd_testing::Random;
 
 use super::replies::{device_url, download, fault, hardware, listing, parse};
 use crate::properties::page;
@@ -24,18 +23,6 @@ const WORDS: [&str; 12] = [
     "<!--",
     "\"",
 ];
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) as usize % limit
-    }
-}
 
 fn mutate(reply: &mut Vec<u8>, random: &mut Random) {
     let at = random.below(reply.len());
@@ -97,30 +84,17 @@ fn fuzz_vsphere_settings() {
 }
 
 fn fuzz(samples: &[String], parser: fn(&[u8]) -> Result<(), Error>) {
-    let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
-    let first = number("LQX_FUZZ_SEED").unwrap_or(0);
-    let deadline = number("LQX_FUZZ_SECONDS").map(|it| Instant::now() + Duration::from_secs(it));
-    let (mut accepted, mut refused) = (0, 0);
-    for seed in first.. {
-        if deadline.map_or(seed - first >= ROUNDS, |it| Instant::now() > it) {
-            break;
-        }
-        let mut random = Random(seed);
-        let reply = &samples[seed as usize % samples.len()];
-        let mut reply = reply.clone().into_bytes();
+    hostd_testing::fuzz(ROUNDS, |random| {
+        let mut reply = random.pick(samples).clone().into_bytes();
         for _ in 0..=random.below(4) {
-            mutate(&mut reply, &mut random);
+            mutate(&mut reply, random);
         }
-        match catch_unwind(|| parser(&reply)) {
-            Ok(Ok(_)) => accepted += 1,
-            Ok(Err(error)) => {
-                let text = error.to_string();
-                let is_printable = text.len() < 4096 && !text.contains(char::is_control);
-                assert!(is_printable, "LQX_FUZZ_SEED={seed}: {text:?}");
-                refused += 1;
-            }
-            Err(_) => panic!("LQX_FUZZ_SEED={seed}"),
-        }
-    }
-    assert!(accepted > 0 && refused > 0, "{accepted}, {refused}");
+        let Err(error) = parser(&reply) else {
+            return true;
+        };
+        let text = error.to_string();
+        let is_printable = text.len() < 4096 && !text.contains(char::is_control);
+        assert!(is_printable, "{text:?}");
+        false
+    });
 }

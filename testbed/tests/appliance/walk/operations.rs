@@ -138,7 +138,7 @@ impl Walk<'_> {
                 choices.push(Some(disk.clone()));
             }
         }
-        let disk = match self.random.pick(choices).flatten() {
+        let disk = match self.random.take(choices).flatten() {
             Some(disk) => disk,
             None => self.new_disk(Role::Added).await?,
         };
@@ -294,7 +294,7 @@ impl Walk<'_> {
     }
 
     fn target(&mut self, operation: Operation) -> Result<Snapshot> {
-        let snapshot = self.random.pick(self.model.targets(operation));
+        let snapshot = self.random.take(self.model.targets(operation));
         let snapshot = snapshot.context("no snapshot")?;
         self.note_snapshot(&snapshot.name);
         Ok(snapshot)

@@ -12,6 +12,7 @@ use axum::Router;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::hosts::Peer;
 use hostd_state::{Meta, State};
+use hostd_testing::Random;
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
@@ -28,7 +29,7 @@ use crate::node::Node;
 use crate::outside::simulated;
 use crate::peers::Peers;
 use crate::snapshots::Snapshots;
-use crate::tests::disk::{self, Backend, Dice, Files};
+use crate::tests::disk::{self, Backend, Files};
 use crate::writer::Writer;
 use crate::{Cluster, ClusterConfig, Founding};
 
@@ -67,7 +68,7 @@ pub(super) struct Host {
     founding: Founding,
     past: Past,
     net: Net,
-    dice: Dice,
+    random: Random,
     /// Snapshots are files: each is there as a whole or not at all, which `restarts` looks at.
     dir: TempDir,
     log: Files,
@@ -129,7 +130,7 @@ impl Host {
         manner: Manner,
         past: Past,
         net: Net,
-        mut dice: Dice,
+        mut random: Random,
     ) -> Self {
         Self {
             id: HostId(Uuid::from_u128(number)),
@@ -141,8 +142,8 @@ impl Host {
             dir: dir(),
             log: fresh(),
             disk_latency_ms: Arc::default(),
-            ahead: dice.roll(7_200_000) as i64 - 3_600_000,
-            dice,
+            ahead: random.below_u64(7_200_000) as i64 - 3_600_000,
+            random,
             level,
             life: None,
         }
@@ -192,7 +193,7 @@ impl Host {
 
     fn start_daemon(&mut self, processes: Processes, began: Time, speed: Option<u64>) {
         let shortest = self.manner.election.as_millis() as u64;
-        let election = Duration::from_millis(shortest + self.dice.roll(shortest));
+        let election = Duration::from_millis(shortest + self.random.below_u64(shortest));
         self.past
             .note(format!("{} starts, {election:?}", short(self.id)));
         simulated::set(self.clock());
@@ -226,7 +227,7 @@ impl Host {
             config,
             disk.clone(),
             self.disk_latency_ms.clone(),
-            self.dice.fork(),
+            self.random.fork(),
             served.clone(),
             self.past.clone(),
             self.manner.keep.then(|| (processes.clone(), began)),
@@ -239,7 +240,8 @@ impl Host {
             disk,
             began,
             base,
-            speed: speed.unwrap_or_else(|| SPEED_MIN + self.dice.roll(SPEED_MAX - SPEED_MIN + 1)),
+            speed: speed
+                .unwrap_or_else(|| SPEED_MIN + self.random.below_u64(SPEED_MAX - SPEED_MIN + 1)),
             frozen: false,
         });
     }
@@ -248,7 +250,7 @@ impl Host {
     pub(super) fn cut(&mut self) {
         let Some(life) = self.life.take() else { return };
         self.past.note(format!("{} loses power", short(self.id)));
-        if self.level < LEVEL && self.dice.roll(2) == 0 {
+        if self.level < LEVEL && self.random.below_u64(2) == 0 {
             self.past.note(format!("{} is updated", short(self.id)));
             self.level = LEVEL;
         }
@@ -263,9 +265,9 @@ impl Host {
         } = life;
         drop(runtime);
         drop((served, peers));
-        self.log = match self.dice.roll(3) {
+        self.log = match self.random.below_u64(3) {
             0 => disk.now(),
-            _ => disk.after_cut(&mut self.dice),
+            _ => disk.after_cut(&mut self.random),
         };
         self.past.cut(self.id);
         self.net.forget(self.id);
@@ -311,7 +313,7 @@ impl Host {
 
     /// Somebody sets its clock.
     pub(super) fn set_clock(&mut self) {
-        self.ahead = self.dice.roll(7_200_000) as i64 - 3_600_000;
+        self.ahead = self.random.below_u64(7_200_000) as i64 - 3_600_000;
         self.past.note(format!(
             "{}'s clock is {} ms ahead",
             short(self.id),
@@ -398,7 +400,7 @@ async fn live(
     config: ClusterConfig,
     disk: Backend,
     disk_latency_ms: Arc<AtomicU64>,
-    mut dice: Dice,
+    mut random: Random,
     served: Arc<OnceLock<Served>>,
     past: Past,
     processes: Option<(Processes, Time)>,
@@ -409,9 +411,9 @@ async fn live(
     };
     // Mostly a good disk.
     let pause = move || {
-        let usual = match dice.roll(50) {
-            0 => dice.roll(400),
-            _ => dice.roll(6),
+        let usual = match random.below_u64(50) {
+            0 => random.below_u64(400),
+            _ => random.below_u64(6),
         };
         // The writer pauses before and after a transaction.
         Duration::from_millis(usual + disk_latency_ms.load(Ordering::Relaxed) / 2)

@@ -11,11 +11,11 @@ use api::ids::HostId;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use hostd_testing::Random;
 use tokio::sync::oneshot;
 
 use super::past::{Past, Time};
 use crate::peers::{PeerError, Wire};
-use crate::tests::disk::Dice;
 use crate::wire;
 
 /// A connection on which nothing arrives for so long breaks.
@@ -56,7 +56,7 @@ pub(super) struct Net(Arc<Mutex<Inner>>);
 
 struct Inner {
     past: Past,
-    dice: Dice,
+    random: Random,
     letters: u64,
     under_way: BTreeMap<(Time, u64), Letter>,
     connected: BTreeSet<(HostId, HostId)>,
@@ -82,17 +82,17 @@ impl Inner {
     fn arrival(&mut self) -> Time {
         let now = self.past.now() + self.latency;
         match self.odd {
-            Some(odd) if self.dice.once_in(odd) => now + self.dice.roll(2500),
-            _ => now + 1 + self.dice.roll(12),
+            Some(odd) if self.random.once_in(odd) => now + self.random.below_u64(2500),
+            _ => now + 1 + self.random.below_u64(12),
         }
     }
 }
 
 impl Net {
-    pub(super) fn new(past: Past, dice: Dice) -> Self {
+    pub(super) fn new(past: Past, random: Random) -> Self {
         Self(Arc::new(Mutex::new(Inner {
             past,
-            dice,
+            random,
             letters: 0,
             under_way: BTreeMap::new(),
             connected: BTreeSet::new(),
@@ -139,7 +139,7 @@ impl Net {
             wire::READ,
             wire::LEASE,
         ];
-        let twice = inner.odd.is_some_and(|odd| inner.dice.once_in(odd));
+        let twice = inner.odd.is_some_and(|odd| inner.random.once_in(odd));
         if twice && repeatable.contains(&path.as_str()) {
             let again = Call {
                 from,
@@ -149,7 +149,7 @@ impl Net {
                 since,
                 tell: None,
             };
-            let at = since + 1 + inner.dice.roll(2500);
+            let at = since + 1 + inner.random.below_u64(2500);
             inner.send(at, Letter::Call(again));
         }
         let width = inner.widths.get(&to).copied();
@@ -210,7 +210,7 @@ impl Net {
                             true => tell.push((Err(broken(call.to)), told)),
                             false => {
                                 // Refused at once where only the daemon is away.
-                                let refused = inner.cuts.is_empty() && inner.dice.once_in(2);
+                                let refused = inner.cuts.is_empty() && inner.random.once_in(2);
                                 let at = if refused { now } else { now + CONNECT_WITHIN };
                                 let failure = Err(PeerError::Unreachable {
                                     host: call.to,
@@ -334,7 +334,7 @@ impl Drop for Reply {
     fn drop(&mut self) {
         if let Some(tell) = self.tell.take().filter(|tell| !tell.is_closed()) {
             let mut inner = self.net.lock();
-            let at = inner.past.now() + 1 + inner.dice.roll(SILENT_MAX);
+            let at = inner.past.now() + 1 + inner.random.below_u64(SILENT_MAX);
             inner.send(at, Letter::Failure(Err(broken(self.from)), tell));
         }
     }

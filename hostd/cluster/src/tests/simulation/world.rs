@@ -12,13 +12,13 @@ use api::ids::HostId;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
+use hostd_testing::Random;
 use serde::{Deserialize, Serialize};
 
 use super::host::{Host, Manner};
 use super::net::Net;
 use super::past::{Answer, Past, Time, What, short};
 use super::{clients, ends, once, order, same, vms};
-use crate::tests::disk::Dice;
 use crate::tests::lab::admission;
 use crate::{Founding, ProposeError};
 
@@ -102,7 +102,7 @@ impl fmt::Display for Tale {
 pub(super) struct World {
     pub(super) past: Past,
     net: Net,
-    dice: Dice,
+    random: Random,
     pub(super) hosts: Vec<Host>,
     /// When hosts go on that have no power or stand still.
     back: BTreeMap<usize, Time>,
@@ -129,12 +129,12 @@ impl World {
     }
 
     pub(super) fn with(seed: u64, manner: Manner) -> Self {
-        let mut dice = Dice::new(seed);
+        let mut random = Random(seed);
         let past = Past::default();
         Self {
-            net: Net::new(past.clone(), dice.fork()),
+            net: Net::new(past.clone(), random.fork()),
             past,
-            dice,
+            random,
             hosts: Vec::new(),
             back: BTreeMap::new(),
             level: LEVEL,
@@ -155,8 +155,8 @@ impl World {
 
     /// A whole life: a cluster comes up, has trouble, and recovers.
     pub(super) fn live(&mut self) -> Result<Tale, String> {
-        let size = *self.dice.pick(&[1, 2, 3, 3, 3, 4, 5, 5]);
-        if self.dice.roll(3) == 0 {
+        let size = *self.random.pick(&[1, 2, 3, 3, 3, 4, 5, 5]);
+        if self.random.below_u64(3) == 0 {
             self.level = 1;
         }
         self.form(size)?;
@@ -164,7 +164,7 @@ impl World {
         self.tell(vms::commands(founder, self.level), "the VMs are started")?;
         self.until(FORMS_WITHIN, "all VMs run", Self::all_run)?;
         let backup = self.hosts[0].cluster().map(|it| it.read(State::clone));
-        let until = self.past.now() + 10_000 + self.dice.roll(30_000);
+        let until = self.past.now() + 10_000 + self.random.below_u64(30_000);
         while self.past.now() < until {
             self.trouble();
             self.load();
@@ -197,7 +197,7 @@ impl World {
         if size > 2 {
             self.remove()?;
         }
-        if self.dice.once_in(3) {
+        if self.random.once_in(3) {
             self.restore(backup)?;
         }
         Ok(Tale {
@@ -209,7 +209,7 @@ impl World {
     /// One of the others removes a host that they do not hear, before anybody knows that its leases are over; perhaps it is only cut off, and
     /// soon back. Its VMs go on on the others, and never twice.
     fn remove(&mut self) -> Result<(), String> {
-        let lost = 1 + self.dice.roll(self.hosts.len() as u64 - 1) as usize;
+        let lost = 1 + self.random.below_u64(self.hosts.len() as u64 - 1) as usize;
         let host = self.hosts[lost].id;
         self.past.note(format!("{} is to be removed", short(host)));
         self.cut_off(lost);
@@ -222,8 +222,8 @@ impl World {
             vec![Command::HostRemove { host, force: true }],
             "it is removed",
         )?;
-        if self.dice.once_in(2) {
-            let back = self.past.now() + self.dice.roll(5000);
+        if self.random.once_in(2) {
+            let back = self.past.now() + self.random.below_u64(5000);
             self.until(FORMS_WITHIN, "it is back", |world| world.past.now() >= back)?;
             self.net.mend();
         }
@@ -242,9 +242,9 @@ impl World {
         let newest = self.hosts.iter().map(revision).max();
         let knows_all = |host: &usize| revision(&self.hosts[*host]) == newest.flatten();
         let knowing: Vec<usize> = (0..self.hosts.len()).filter(knows_all).collect();
-        let first = *self.dice.pick(&knowing);
-        let ghost = self.dice.roll(self.hosts.len() as u64) as usize;
-        let backup = backup.filter(|_| self.dice.once_in(2));
+        let first = *self.random.pick(&knowing);
+        let ghost = self.random.below_u64(self.hosts.len() as u64) as usize;
+        let backup = backup.filter(|_| self.random.once_in(2));
         let state = match &backup {
             Some(state) => Some(state.clone()),
             None => self.hosts[first].cluster().map(|it| it.read(State::clone)),
@@ -423,7 +423,7 @@ impl World {
 
     fn add(&mut self, founding: Founding) -> usize {
         let number = self.hosts.len() as u128 + 1;
-        let dice = self.dice.fork();
+        let random = self.random.fork();
         self.hosts.push(Host::new(
             number,
             founding,
@@ -431,7 +431,7 @@ impl World {
             self.manner,
             self.past.clone(),
             self.net.clone(),
-            dice,
+            random,
         ));
         self.hosts.len() - 1
     }
@@ -538,23 +538,23 @@ impl World {
 
     /// Clients ask something now and then, and ask again where they had no answer.
     fn load(&mut self) {
-        if !self.dice.once_in(20) {
+        if !self.random.once_in(20) {
             return;
         }
-        let at = self.dice.roll(self.hosts.len() as u64) as usize;
-        let register = self.dice.pick(&self.hosts).id;
-        let again = if self.dice.once_in(2) {
+        let at = self.random.below_u64(self.hosts.len() as u64) as usize;
+        let register = self.random.pick(&self.hosts).id;
+        let again = if self.random.once_in(2) {
             self.unanswered()
         } else {
             None
         };
         let (what, first) = match again {
             Some((what, first)) => (what, Some(first)),
-            None => match self.dice.roll(7) {
+            None => match self.random.below_u64(7) {
                 0..=2 => (What::Write { register }, None),
                 3 => (
                     What::Claim {
-                        name: self.dice.roll(30),
+                        name: self.random.below_u64(30),
                     },
                     None,
                 ),
@@ -589,20 +589,20 @@ impl World {
             self.go_on(host);
         }
         self.ambush();
-        if self.dice.once_in(3000) {
+        if self.random.once_in(3000) {
             self.suspend_failover();
         }
-        if self.dice.once_in(500) {
+        if self.random.once_in(500) {
             self.migrate();
         }
         if now < self.next_trouble {
             return;
         }
-        self.next_trouble = now + 100 + self.dice.roll(4000);
-        let host = self.dice.roll(self.hosts.len() as u64) as usize;
-        match self.dice.roll(21) {
+        self.next_trouble = now + 100 + self.random.below_u64(4000);
+        let host = self.random.below_u64(self.hosts.len() as u64) as usize;
+        match self.random.below_u64(21) {
             17.. => {
-                let cut_off = !self.dice.once_in(3);
+                let cut_off = !self.random.once_in(3);
                 let host = &self.hosts[host];
                 if let Some((id, _, processes)) = host.processes() {
                     let what = if cut_off { "loses" } else { "reaches" };
@@ -611,14 +611,14 @@ impl World {
                 }
             }
             14.. => {
-                let on = self.dice.once_in(2);
+                let on = self.random.once_in(2);
                 self.maintain(host, on);
             }
             0..=2 => self.cut_power(host),
             3 => (0..self.hosts.len()).for_each(|host| self.cut_power(host)),
             4 | 5 => {
-                let time = *self.dice.pick(&[50, 500, 2000, 10_000]);
-                let time = 1 + self.dice.roll(time);
+                let time = *self.random.pick(&[50, 500, 2000, 10_000]);
+                let time = 1 + self.random.below_u64(time);
                 self.freeze(host, time);
             }
             6 => self.hosts[host].set_clock(),
@@ -632,9 +632,9 @@ impl World {
         // Whoever stands still while it asks for one has the answer when it goes on: the lease may be over by then.
         let asks = self.net.asks_for_lease();
         let asks = asks.and_then(|asks| self.hosts.iter().position(|host| host.id == asks));
-        if let Some(host) = asks.filter(|_| self.dice.once_in(ASKED_FOR_ONE_STRIKE)) {
+        if let Some(host) = asks.filter(|_| self.random.once_in(ASKED_FOR_ONE_STRIKE)) {
             let lease = vms::LEASE.as_millis() as Time;
-            let time = lease * 9 / 10 + self.dice.roll(lease * 7 / 10);
+            let time = lease * 9 / 10 + self.random.below_u64(lease * 7 / 10);
             self.freeze(host, time);
             // The others are left alone, so that they can take its VMs.
             self.next_trouble = self.past.now() + time;
@@ -642,7 +642,7 @@ impl World {
         // A host is back when its VMs are just being taken away, and hears of that late.
         let takes = |host: &Host| host.cluster().is_some_and(|it| it.node.takes_vms());
         let takes = self.hosts.iter().any(takes);
-        if takes && !self.taking && !self.dice.once_in(3) {
+        if takes && !self.taking && !self.random.once_in(3) {
             self.past
                 .note("all are back while VMs are taken away".into());
             self.all_back();
@@ -663,9 +663,9 @@ impl World {
     /// Some host suspends its failover, and may end the suspension early.
     fn suspend_failover(&mut self) {
         let id = uuid::Uuid::from_u128(self.past.now().into());
-        let seconds = 1 + self.dice.roll(15) as u32;
-        let end_after = std::time::Duration::from_millis(self.dice.roll(15_000));
-        let host = self.dice.pick(&self.hosts);
+        let seconds = 1 + self.random.below_u64(15) as u32;
+        let end_after = std::time::Duration::from_millis(self.random.below_u64(15_000));
+        let host = self.random.pick(&self.hosts);
         let Some(cluster) = host.cluster().cloned() else {
             return;
         };
@@ -681,8 +681,8 @@ impl World {
 
     /// An administrator asks some host to start or cancel a live migration.
     fn migrate(&mut self) {
-        let command = vms::migration::request(self.dice.roll(1 << 48));
-        let asked = self.dice.pick(&self.hosts);
+        let command = vms::migration::request(self.random.below_u64(1 << 48));
+        let asked = self.random.pick(&self.hosts);
         let Some(cluster) = asked.cluster().cloned() else {
             return;
         };
@@ -696,7 +696,7 @@ impl World {
     /// An administrator begins or ends a host's maintenance, and asks some host for that.
     fn maintain(&mut self, host: usize, on: bool) {
         let host = self.hosts[host].id;
-        let asked = self.dice.pick(&self.hosts);
+        let asked = self.random.pick(&self.hosts);
         let Some(cluster) = asked.cluster().cloned() else {
             return;
         };
@@ -736,9 +736,9 @@ impl World {
             self.hosts[host].cut();
             self.tale.power_cuts += 1;
             // Some for longer than a lease.
-            let away = *self.dice.pick(&[100, 1000, 10_000, 30_000]);
+            let away = *self.random.pick(&[100, 1000, 10_000, 30_000]);
             self.back
-                .insert(host, self.past.now() + self.dice.roll(away));
+                .insert(host, self.past.now() + self.random.below_u64(away));
         }
     }
 
@@ -777,9 +777,9 @@ impl World {
         let one = ids[host];
         self.net.mend();
         self.tale.network += 1;
-        let text = match self.dice.roll(6) {
+        let text = match self.random.below_u64(6) {
             0 => {
-                let odd = *self.dice.pick(&[None, Some(5), Some(30), Some(200)]);
+                let odd = *self.random.pick(&[None, Some(5), Some(30), Some(200)]);
                 self.net.odd(odd);
                 format!("the network is whole, and odd once in {odd:?}")
             }
@@ -796,14 +796,14 @@ impl World {
                 format!("nothing arrives at {}", short(one))
             }
             3 => {
-                let other = *self.dice.pick(&ids);
+                let other = *self.random.pick(&ids);
                 self.net.cut(one, other);
                 format!("nothing gets from {} to {}", short(one), short(other))
             }
             _ => {
                 let side: BTreeSet<HostId> = ids
                     .iter()
-                    .filter(|_| self.dice.once_in(2))
+                    .filter(|_| self.random.once_in(2))
                     .copied()
                     .collect();
                 for from in &ids {

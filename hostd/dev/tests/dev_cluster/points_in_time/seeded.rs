@@ -9,6 +9,7 @@ use hostd_backup::{
     BackupRequest, Changes, Disk, DiskSource, Progress, Repository, SnapshotId, SnapshotInfo,
     Target,
 };
+use hostd_testing::Random;
 
 use super::*;
 
@@ -17,7 +18,7 @@ const DISK: &str = "disk0.raw";
 /// What the disk should hold, and what was backed up.
 struct Model {
     it: Fixture,
-    seed: u64,
+    random: Random,
     bytes: Vec<u8>,
     is_running: bool,
     snapshots: Vec<Vec<u8>>,
@@ -32,20 +33,15 @@ struct Model {
 }
 
 impl Model {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.seed = self
-            .seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (self.seed >> 33) % limit
-    }
-
     fn scribble(&mut self) -> Result<()> {
-        for _ in 0..self.below(4) {
+        for _ in 0..self.random.below_u64(4) {
             let size = self.bytes.len() as u64;
-            let offset = self.below(size / 512) * 512;
-            let len = ((self.below(500) + 1) * 512).min(size - offset);
-            let (kind, value) = (self.below(4), self.below(255) as u8 + 1);
+            let offset = self.random.below_u64(size / 512) * 512;
+            let len = ((self.random.below_u64(500) + 1) * 512).min(size - offset);
+            let (kind, value) = (
+                self.random.below_u64(4),
+                self.random.below_u64(255) as u8 + 1,
+            );
             let Fixture {
                 guest, vm, volume, ..
             } = &self.it;
@@ -94,7 +90,7 @@ impl Model {
             }
             3 if !self.snapshots.is_empty() => {
                 self.set_power(false).await?;
-                let number = self.below(self.snapshots.len() as u64) as usize;
+                let number = self.random.below_u64(self.snapshots.len() as u64) as usize;
                 let name = format!("s{number}");
                 let task = self.it.api.vm_snapshot_revert("web", &name).await?.task;
                 self.it.done(task).await?;
@@ -102,7 +98,7 @@ impl Model {
                 self.bytes = self.snapshots[number].clone();
                 self.bytes.resize(size, 0);
                 self.is_tracked = false;
-                if self.below(2) == 0 {
+                if self.random.below_u64(2) == 0 {
                     self.set_power(true).await?;
                 }
             }
@@ -129,7 +125,7 @@ impl Model {
         if self.is_running {
             self.scribble()?;
         }
-        if self.below(5) == 0 {
+        if self.random.below_u64(5) == 0 {
             return Ok(());
         }
         let (disk, repository) = (Source(point.disks[0].clone()), self.repository.clone());
@@ -209,7 +205,7 @@ async fn run(pool: Option<serde_json::Value>, seed: u64, rounds: u64) -> Result<
     let target = Target::Directory(it.dir.path().join("repository"));
     let mut model = Model {
         it,
-        seed,
+        random: Random(seed),
         bytes: vec![0; 4 * MIB as usize],
         is_running: true,
         snapshots: Vec::new(),
@@ -224,7 +220,7 @@ async fn run(pool: Option<serde_json::Value>, seed: u64, rounds: u64) -> Result<
         let kind = if round < 6 {
             (round + 5) % 6
         } else {
-            model.below(7)
+            model.random.below_u64(7)
         };
         // A volume with snapshots cannot be resized, so snapshots come later.
         let kind = match kind {

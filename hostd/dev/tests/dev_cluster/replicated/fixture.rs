@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
 use api::host_network::HostInterface;
 use api::ids::PoolDiskId;
@@ -15,6 +15,7 @@ use hostd::storage::replicated::platform::Platform as _;
 use hostd_dev::DevCluster;
 use hostd_dev::file_disks::FileDisks;
 use hostd_sys::service::Service;
+use hostd_testing::retry_within;
 use serde_json::{Value, from_value, json};
 
 pub const LIMIT: Duration = Duration::from_secs(240);
@@ -135,14 +136,12 @@ impl Site {
     }
 
     pub async fn until(&self, what: &str, holds: impl Fn(&Replication) -> bool) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
-        loop {
-            match self.view().await {
-                Ok(view) if holds(&view) => break,
-                view if Instant::now() > deadline => bail!("not {what}: {view:#?}"),
-                _ => tokio::time::sleep(Duration::from_millis(250)).await,
-            }
-        }
+        retry_within(what, LIMIT, async || {
+            let view = self.view().await?;
+            ensure!(holds(&view), "{view:#?}");
+            Ok(())
+        })
+        .await?;
         println!("{:4} s: {what}", self.started.elapsed().as_secs());
         Ok(())
     }

@@ -9,13 +9,14 @@ use api::hosts::Voting;
 use api::pools::PoolKind;
 use hostd_dev::DevCluster;
 use hostd_fake::{DeltaFormat, EsxiDisk};
+use hostd_testing::retry;
 use hostd_vsphere::simulator::{
     DATASTORES, DiskSpec, Faults, Filesystem, PASSWORD, Product, Simulator, USER, VmSpec, Workload,
 };
 use serde_json::{Value, from_value, json};
 
 use crate::TIMEOUT;
-use crate::support::{curl, retry};
+use crate::support::curl;
 
 pub const MIB: usize = 1 << 20;
 /// A datastore on which a running VM locks all its extents.

@@ -1,16 +1,16 @@
 //! Waits for the states of an import. A failure shows the plan, the source and the hosts' logs.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Error, Result, anyhow, ensure};
+use anyhow::{Error, Result, anyhow, bail, ensure};
 use api::import_plans::{ImportPhase, ImportPlanVm, ImportStage};
 use api::vms::VmPhase;
+use hostd_testing::{retry, retry_within};
 use hostd_vsphere::simulator::Stats;
 use serde_json::json;
 
 use super::fixture::{Fixture, MIB, STALL_BYTES};
 use crate::TIMEOUT;
-use crate::support::retry;
 
 const LOG_LINES: usize = 30;
 
@@ -41,20 +41,20 @@ impl Fixture {
         holds: impl Fn(&ImportPlanVm, &Stats) -> bool,
     ) -> Result<ImportPlanVm> {
         println!("{name}: waiting for {what}");
-        let deadline = Instant::now() + timeout;
-        while Instant::now() < deadline {
+        let reached = retry_within(what, timeout, async || {
             // The plan is read last, so that it is at least as recent as the counters.
             let stats = self.vcenter.stats()?;
-            if let Ok(plan) = self.api.import_plan_get("move").await {
-                match plan.vms.into_iter().find(|vm| vm.source_name == name) {
-                    Some(vm) if holds(&vm, &stats) => return Ok(vm),
-                    Some(vm) if vm.phase != ImportPhase::Failed => {}
-                    _ => break,
-                }
+            let plan = self.api.import_plan_get("move").await?;
+            match plan.vms.into_iter().find(|vm| vm.source_name == name) {
+                Some(vm) if holds(&vm, &stats) => Ok(Some(vm)),
+                Some(vm) if vm.phase != ImportPhase::Failed => bail!("{:?}", vm.phase),
+                _ => Ok(None),
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        });
+        match reached.await {
+            Ok(Some(vm)) => Ok(vm),
+            _ => Err(self.diagnose(anyhow!("{name} did not reach {what}")).await),
         }
-        Err(self.diagnose(anyhow!("{name} did not reach {what}")).await)
     }
 
     /// Repeats a check until it passes, whatever the plan's phases are.

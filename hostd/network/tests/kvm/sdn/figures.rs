@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use api::security_groups::RuleDirection::Ingress;
 use api::security_groups::RuleProtocol::Tcp;
 use hostd_network::policy::Remote;
+use hostd_testing::wait_for;
 
 use super::lab::{Backend, Lab};
-use super::namespace::{Connection, eventually, passes};
+use super::namespace::{Connection, passes};
 use super::security_groups::{prefix, rule};
 
 fn rule_change(backend: Backend) {
@@ -79,7 +80,7 @@ fn figures_of_throughput_with_100_rules() {
         lab.port(0).groups = Vec::from_iter(filtered.then_some(group));
         lab.apply();
         assert!(!(filtered && client.tcp(&server, "10.0.0.2:81")));
-        rates[usize::from(filtered)].push(megabits_per_second(eventually(|| {
+        rates[usize::from(filtered)].push(megabits_per_second(wait_for(|| {
             client.connect(&server, "10.0.0.2:80")
         })));
     }

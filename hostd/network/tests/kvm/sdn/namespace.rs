@@ -6,8 +6,9 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use hostd_testing::wait_for;
 use rustix::thread::{UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 /// How long a probe waits for a packet.
@@ -74,13 +75,12 @@ impl Namespace {
     #[track_caller]
     pub fn connect(&self, server: &Self, address: &str) -> Option<Connection> {
         let address: SocketAddr = address.parse().unwrap();
-        let listener =
-            eventually(|| server.enter(|| TcpListener::bind(("::", address.port())).ok()));
+        let listener = wait_for(|| server.enter(|| TcpListener::bind(("::", address.port())).ok()));
         let client = self
             .enter(|| TcpStream::connect_timeout(&address, WAIT))
             .ok()?;
         listener.set_nonblocking(true).unwrap();
-        let (server, _) = eventually(|| listener.accept().ok());
+        let (server, _) = wait_for(|| listener.accept().ok());
         Some(Connection { client, server })
     }
 
@@ -92,9 +92,9 @@ impl Namespace {
     /// Whether a datagram arrives. No reply is needed, so the source may be forged.
     pub fn udp(&self, source: &str, server: &Self, address: &str) -> bool {
         let address: SocketAddr = address.parse().unwrap();
-        let receiver = eventually(|| server.enter(|| UdpSocket::bind(("::", address.port())).ok()));
+        let receiver = wait_for(|| server.enter(|| UdpSocket::bind(("::", address.port())).ok()));
         receiver.set_read_timeout(Some(WAIT)).unwrap();
-        let sender = eventually(|| self.enter(|| UdpSocket::bind(source).ok()));
+        let sender = wait_for(|| self.enter(|| UdpSocket::bind(source).ok()));
         sender.send_to(b"probe", address).unwrap();
         let expected = sender.local_addr().unwrap().port();
         std::iter::from_fn(|| receiver.recv_from(&mut [0; 8]).ok())
@@ -140,20 +140,8 @@ fn transfer(mut from: &TcpStream, mut to: &TcpStream, limit: Duration) -> bool {
         .is_ok()
 }
 
-#[track_caller]
-pub fn eventually<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 /// Retries a probe, because a busy machine may need longer than one probe waits.
 #[track_caller]
 pub fn passes(mut probe: impl FnMut() -> bool) {
-    eventually(|| probe().then_some(()));
+    wait_for(|| probe().then_some(()));
 }

@@ -7,9 +7,10 @@ use api::ids::{NetworkId, RouterId};
 use api::security_groups::{RuleDirection, RuleProtocol};
 use hostd_network::ovn::{Gateway, Ovn, Router, provider_bridge};
 use hostd_network::policy::Remote;
+use hostd_testing::wait_for;
 
 use super::lab::{Backend, Lab};
-use super::namespace::{eventually, passes};
+use super::namespace::passes;
 use super::security_groups::rule;
 
 #[test]
@@ -61,17 +62,17 @@ fn routers_translate_addresses_and_fail_over() {
         "{lease}"
     );
     assert_eq!(
-        eventually(|| web.connect(&db, "10.1.0.3:80")).source(),
+        wait_for(|| web.connect(&db, "10.1.0.3:80")).source(),
         "10.0.0.2"
     );
     for (guest, source) in [(&db, "192.0.2.50"), (&web, "192.0.2.51")] {
-        let connection = eventually(|| guest.connect(&lab.outside, "192.0.2.1:80"));
+        let connection = wait_for(|| guest.connect(&lab.outside, "192.0.2.1:80"));
         connection.check();
         assert_eq!(connection.source(), source);
     }
     assert!(!lab.outside.tcp(&db, "192.0.2.50:80"));
 
-    let floating = eventually(|| lab.outside.connect(&web, "192.0.2.51:80"));
+    let floating = wait_for(|| lab.outside.connect(&web, "192.0.2.51:80"));
     lab.migrate(0, &web, 0, 1);
     floating.check();
 
@@ -101,7 +102,7 @@ fn traffic_continues_while_services_are_replaced() {
     lab.group(0, &allow(80));
     lab.apply();
     let connections =
-        [&client, &orphan].map(|guest| eventually(|| guest.connect(&server, "10.0.0.2:80")));
+        [&client, &orphan].map(|guest| wait_for(|| guest.connect(&server, "10.0.0.2:80")));
 
     // A new daemon process adopts the services.
     let host = &mut lab.hosts[0];

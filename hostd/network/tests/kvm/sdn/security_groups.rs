@@ -4,9 +4,10 @@ use api::security_groups::RuleDirection::{self, Egress, Ingress};
 use api::security_groups::RuleProtocol::{self, Any, Icmp, Tcp, Udp};
 use hostd_network::firewall::Firewall;
 use hostd_network::policy::{Remote, Rule};
+use hostd_testing::wait_for;
 
 use super::lab::{Backend, Lab};
-use super::namespace::{eventually, passes};
+use super::namespace::passes;
 
 pub fn rule(
     direction: RuleDirection,
@@ -62,7 +63,7 @@ fn rules(backend: Backend) {
     passes(|| other.tcp(&server, "[fd00::2]:443"));
     assert!(!member.tcp(&server, "[fd00::2]:443"));
     assert!(!other.tcp(&server, "10.0.0.2:443"));
-    let outbound = eventually(|| server.connect(&other, "10.0.0.4:25"));
+    let outbound = wait_for(|| server.connect(&other, "10.0.0.4:25"));
     assert!(!server.tcp(&other, "10.0.0.4:26"));
     assert!(!server.tcp(&other, "[fd00::4]:25"));
     assert!(
@@ -72,8 +73,8 @@ fn rules(backend: Backend) {
     assert!(!other.udp("0.0.0.0:25", &server, "10.0.0.2:5000"));
 
     // A replacement stops the connections of the removed rule, and no others.
-    let removed = eventually(|| other.connect(&server, "10.0.0.2:22"));
-    let inbound = eventually(|| other.connect(&server, "10.0.0.2:8000"));
+    let removed = wait_for(|| other.connect(&server, "10.0.0.2:22"));
+    let inbound = wait_for(|| other.connect(&server, "10.0.0.2:8000"));
     removed.check();
     lab.topology
         .policy
@@ -89,7 +90,7 @@ fn rules(backend: Backend) {
         lab.migrate(0, &server, from, to);
         inbound.check();
         outbound.check();
-        eventually(|| member.connect(&server, "10.0.0.2:5432")).check();
+        wait_for(|| member.connect(&server, "10.0.0.2:5432")).check();
         assert!(!other.tcp(&server, "10.0.0.2:22"));
         assert!(!server.tcp(&other, "10.0.0.4:26"));
     }
@@ -216,7 +217,7 @@ fn isolated_guests_reach_only_dhcp_dns_and_icmp_on_the_host() {
     passes(|| guest.udp("0.0.0.0:68", &host.net, "10.0.0.1:67"));
     passes(|| guest.tcp(&host.net, "10.0.0.1:53"));
     passes(|| guest.ping("-s 8000 10.0.0.1"));
-    eventually(|| host.net.connect(&guest, "10.0.0.2:80")).check();
+    wait_for(|| host.net.connect(&guest, "10.0.0.2:80")).check();
     assert!(!host.net.tcp(&guest, "10.0.0.2:81"));
     passes(|| lab.outside.tcp(&host.net, "192.0.2.10:443"));
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hostd_state::jobs::sites::SiteChange;
 use hostd_state::records::sites::{SiteAccess, SiteStatus};
 use hostd_state::records::{Problem, Reason};
+use hostd_sys::timers;
 use hostd_sys::{background, fault};
 use hyper::header::{ETAG, HeaderValue};
 use hyper::{Method, StatusCode};
@@ -137,7 +138,7 @@ impl Backups {
             last.status == status
                 && last.replicas == replicas
                 && last.asked_revision == stored_revision
-                && last.at.elapsed() < CONTACT_INTERVAL
+                && last.at.elapsed() < timers::period(CONTACT_INTERVAL)
         });
         if is_current && !is_awaited {
             return last;

@@ -21,6 +21,7 @@ use api::units::Millis;
 use hostd_state::jobs::sites::SiteChange;
 use hostd_state::records::sites::SiteStorage;
 use hostd_state::{Command, Meta};
+use hostd_sys::timers;
 use hostd_sys::{background, fault, lock as locked};
 use tracing::{info, warn};
 
@@ -130,7 +131,7 @@ impl Backups {
         loop {
             let is_busy = (self.cluster)
                 .read(|state| state.revision() != revision || state.has_recovery_runs());
-            if is_busy || ticked_at.elapsed() >= IDLE_TICK_INTERVAL {
+            if is_busy || ticked_at.elapsed() >= timers::period(IDLE_TICK_INTERVAL) {
                 match self.change_site(SiteChange::Tick).await {
                     Ok(applied) => (revision, ticked_at) = (applied, Instant::now()),
                     Err(error) => {

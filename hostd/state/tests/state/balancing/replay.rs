@@ -6,13 +6,9 @@ use hostd_state::Command;
 use super::simulation::{HOSTS, ROUNDS_PER_HOUR, Simulation};
 
 /// A seeded sequence of numbers from 0 to 1.
-fn random(mut seed: u64) -> impl FnMut() -> f64 {
-    move || {
-        seed = seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 40) as f64 / f64::from(1 << 24)
-    }
+fn random(seed: u64) -> impl FnMut() -> f64 {
+    let mut random = hostd_testing::Random(seed);
+    move || random.fraction()
 }
 
 /// Replays 24 hours of 24 VMs. `level` gives a VM's mean demand from its first host and the hour.

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::ids::VmId;
 use api::vms::VmPhase;
 use hostd_state::{VmReport, Want};
+use hostd_testing::Random;
 
 use super::*;
 
 /// What the state machine does not know. A host that is partitioned keeps all of it.
 struct Model {
     world: World,
-    seed: u64,
+    random: Random,
     /// The keys that the LUN has stopped accepting.
     preempted: BTreeSet<u64>,
     /// Unfinished metadata changes by host: their key and tenure.
@@ -39,7 +40,7 @@ impl Model {
         }
         Self {
             world,
-            seed,
+            random: Random(seed),
             preempted: BTreeSet::new(),
             changes: BTreeMap::new(),
             processes: Vec::new(),
@@ -50,23 +51,17 @@ impl Model {
         }
     }
 
-    fn below(&mut self, limit: usize) -> usize {
-        self.seed = (self.seed.wrapping_mul(6_364_136_223_846_793_005))
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.seed >> 33) as usize % limit
-    }
-
     fn drop_writes(&mut self, host: HostId) {
         self.changes.remove(&host);
         self.processes.retain(|it| it.1 != host);
     }
 
     fn step(&mut self) {
-        let host = HOSTS[self.below(HOSTS.len())];
+        let host = HOSTS[self.random.below(HOSTS.len())];
         let store = store(&self.world).clone();
         let is_up = self.world.state.host(host).unwrap().is_up();
         let key = store.members.get(&host).copied().filter(|_| is_up);
-        match (self.below(32), key) {
+        match (self.random.below(32), key) {
             (0, _) => {
                 // So far apart that no host counts as flapping.
                 self.world.at.0 += 2 * 3_600_000;
@@ -81,9 +76,9 @@ impl Model {
                     self.delayed.push(DatastoreChange::Left { key });
                 }
             }
-            (3, _) if self.below(4) == 0 => {
+            (3, _) if self.random.below(4) == 0 => {
                 self.drop_writes(host);
-                let boot_id = self.seed.to_string();
+                let boot_id = self.random.next_u64().to_string();
                 self.world.ok(Command::HostBooted { host, boot_id });
             }
             (4..=7, Some(_)) => {
@@ -108,7 +103,7 @@ impl Model {
             }
             (17..=20, Some(key)) => self.launch(host, key),
             (21.., _) if !self.delayed.is_empty() => {
-                let index = self.below(self.delayed.len());
+                let index = self.random.below(self.delayed.len());
                 let report = self.delayed.swap_remove(index);
                 change(&mut self.world, report);
             }

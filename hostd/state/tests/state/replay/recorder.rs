@@ -6,6 +6,7 @@ use api::tasks::TaskPhase;
 use api::units::Millis;
 use hostd_state::apply::level::needs;
 use hostd_state::{Command, Meta, State};
+use hostd_testing::Random;
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -59,7 +60,7 @@ impl Recorder {
             }
         }
         let mut session = Session {
-            seed: level.into(),
+            random: Random(level.into()),
             ..Session::default()
         };
         for (kind, entries) in &kinds {
@@ -82,7 +83,7 @@ impl Recorder {
 struct Session<'a> {
     player: Player,
     recording: String,
-    seed: u64,
+    random: Random,
     /// The commands that branches borrow, grouped by kind.
     donors: Vec<&'a [&'a Entry]>,
 }
@@ -117,8 +118,12 @@ impl Session<'_> {
         self.play("branch");
         let (mut rest, mut now) = (trunk[at + 1..].iter(), trunk[at].meta.at.0);
         for _ in 0..COMMANDS_PER_BRANCH {
-            now += if self.below(20) == 0 { 120_000 } else { 10 };
-            let choice = self.below(10);
+            now += if self.random.below(20) == 0 {
+                120_000
+            } else {
+                10
+            };
+            let choice = self.random.below(10);
             let next = if choice < 3 { rest.next() } else { None };
             let (entry, json) = match next {
                 Some(entry) => {
@@ -126,7 +131,7 @@ impl Session<'_> {
                     (*entry, entry.json.clone())
                 }
                 None => {
-                    let kind = self.below(self.donors.len());
+                    let kind = self.random.below(self.donors.len());
                     let own = &trunk[trunk.len() / 2..];
                     let donors = if choice == 3 { own } else { self.donors[kind] };
                     let entry = self.pick(donors).unwrap();
@@ -159,7 +164,7 @@ impl Session<'_> {
             let new = match self.pick(&alike.collect::<Vec<_>>()) {
                 Some((_, existing)) => existing.clone(),
                 None if *kind == "new" => {
-                    Uuid::from_u64_pair(1, self.below(1 << 30) as u64).to_string()
+                    Uuid::from_u64_pair(1, self.random.below(1 << 30) as u64).to_string()
                 }
                 None => continue,
             };
@@ -191,16 +196,9 @@ impl Session<'_> {
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> Option<T> {
-        choices.get(self.below(choices.len().max(1))).copied()
-    }
-
-    /// A linear congruential generator, so that no dependency can change the sequences.
-    fn below(&mut self, limit: usize) -> usize {
-        self.seed = self
-            .seed
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        (self.seed >> 33) as usize % limit
+        choices
+            .get(self.random.below(choices.len().max(1)))
+            .copied()
     }
 }
 

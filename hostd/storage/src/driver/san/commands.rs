@@ -317,12 +317,12 @@ mod tests {
 
     mod fuzz {
         use super::*;
-        use crate::driver::mutation::run;
+        use hostd_testing::fuzz;
 
         /// The buffers have fixed lengths, whatever a target sends.
         #[test]
         fn fuzz_reservation_replies() {
-            run(|random| {
+            fuzz(300, |random| {
                 let (mut scsi, mut nvme) = (vec![0_u8; SCSI_KEYS_LEN], vec![0_u8; NVME_REPORT_LEN]);
                 (scsi[7], nvme[5]) = (16, 2);
                 random.mutate(&mut scsi[..24]);

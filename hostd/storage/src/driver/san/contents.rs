@@ -318,14 +318,14 @@ mod tests {
 
     mod fuzz {
         use super::*;
-        use crate::driver::mutation::run;
+        use hostd_testing::fuzz;
 
         /// No contents make a readable LUN an error, or pass for blank.
         #[test]
         fn fuzz_lun_contents() {
             let file = tempfile::tempfile().unwrap();
             let text = b"san {\ntags = [\"a=1\"]\nphysical_volumes {\n";
-            run(|random| {
+            fuzz(300, |random| {
                 let mut lun = vec![0_u8; 16384];
                 if random.below(2) == 0 {
                     lun[512..520].copy_from_slice(b"EFI PART");

@@ -83,7 +83,7 @@ mod tests {
 
         #[test]
         fn fuzz_provisioning_log_page() {
-            crate::driver::mutation::run(|random| {
+            hostd_testing::fuzz(300, |random| {
                 let mut page = *PAGE;
                 random.mutate(&mut page[..]);
                 available_units(&page).is_some()

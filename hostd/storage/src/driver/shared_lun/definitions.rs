@@ -58,11 +58,11 @@ fn from_tags(tags: &[String]) -> Option<io::Result<Vec<u8>>> {
 #[cfg(test)]
 mod fuzz {
     use super::*;
-    use crate::driver::mutation::run;
+    use hostd_testing::fuzz;
 
     #[test]
     fn fuzz_definition_tags() {
-        run(|random| {
+        fuzz(300, |random| {
             let json: Vec<u8> = (0..3000).map(|_| random.below(256) as u8).collect();
             let mut tags = to_tags(&json).unwrap();
             assert!(tags.len() > 1 && tags.iter().all(|it| it.len() <= 1024));

@@ -175,13 +175,13 @@ mod tests {
 
     mod fuzz {
         use super::*;
-        use crate::driver::mutation::run;
+        use hostd_testing::fuzz;
 
         #[test]
         fn fuzz_lvm_label() {
             let (file, text) = (tempfile::tempfile().unwrap(), b"san { seqno = 7 }");
             let fields = [8192, 512, text.len() as u64, u64::from(checksum(text))];
-            run(|random| {
+            fuzz(300, |random| {
                 let mut lun = vec![0_u8; 16384];
                 lun[512..520].copy_from_slice(b"LABELONE");
                 (lun[532], lun[585], lun[617]) = (32, 0x30, 0x10);

@@ -425,7 +425,7 @@ description = "Write from lvcreate --config a=\"{\"."
 
     mod fuzz {
         use super::*;
-        use crate::driver::mutation::run;
+        use hostd_testing::fuzz;
 
         /// Replaces whole tokens, so that many texts reach the checks and the readers of tags.
         #[test]
@@ -443,7 +443,7 @@ description = "Write from lvcreate --config a=\"{\"."
                 "\"lqx.chain=4294967295..0\"",
             ];
             let original: Vec<&str> = Tokens(REAL).collect();
-            run(|random| {
+            fuzz(300, |random| {
                 let mut tokens = original.clone();
                 for _ in 0..random.below(4) {
                     let at = random.below(tokens.len());

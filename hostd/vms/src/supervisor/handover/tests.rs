@@ -12,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 
 use api::ids::VmId;
 use futures_util::future::join_all;
+use hostd_testing::until;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{
     self, RecvAncillaryBuffer, RecvAncillaryMessage, SendAncillaryBuffer, SendAncillaryMessage,
@@ -190,14 +191,6 @@ impl Drop for StandIn {
     }
 }
 
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds().await {
-        assert!(Instant::now() < deadline, "timed out: {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
-}
-
 /// An upgrade that has reached a point.
 struct Upgrade {
     vm: VmId,
@@ -230,10 +223,7 @@ impl Upgrade {
         };
         write_released_record(&folder, vm, both[OLD].identity, None);
         let daemon = Supervisors::start(config).unwrap();
-        until("adoption", async || {
-            daemon.list()[0].phase == Phase::Running
-        })
-        .await;
+        until(async || daemon.list()[0].phase == Phase::Running).await;
         daemon.extend(vm, 1).await;
         let heir = GatedProcess {
             identity: both[NEW].identity,
@@ -250,7 +240,7 @@ impl Upgrade {
         let outcome = daemon
             .begin_upgrade(vm, |_, _| Box::pin(async { spawned }))
             .unwrap();
-        until(point, async || folder.path().join("reached").exists()).await;
+        until(async || folder.path().join("reached").exists()).await;
         Self {
             vm,
             folder,
@@ -318,6 +308,7 @@ enum Daemon {
 
 async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
     let case = format!("{point}, {fault:?}, {daemon:?}");
+    println!("{case}");
     let mut it = Upgrade::at(point).await;
     let [old, new] = it.both.each_ref().map(|it| it.identity);
     assert!(it.daemon.has_adopted_leases(), "{case}");
@@ -339,23 +330,23 @@ async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
         Fault::Slow | Fault::Stop(_) => {
             it.expire().await;
             if point == "started" && daemon != Daemon::ReplacesRelease {
-                until(&case, async || !it.both[NEW].is_alive()).await;
+                until(async || !it.both[NEW].is_alive()).await;
             }
             // A running heir is recognized without any help from the old process.
             if fault == Fault::Stop(OLD) && actor == OLD && point != "asked" {
-                until(&case, async || it.daemon.pid(it.vm) == Some(new.pid)).await;
+                until(async || it.daemon.pid(it.vm) == Some(new.pid)).await;
                 it.expire().await;
-                until(&case, async || !it.both[OLD].is_alive()).await;
+                until(async || !it.both[OLD].is_alive()).await;
             }
         }
-        Fault::Kill(victim) => until(&case, async || !it.both[victim].is_alive()).await,
+        Fault::Kill(victim) => until(async || !it.both[victim].is_alive()).await,
         Fault::PowerOff => {
             it.daemon.request(it.vm, VmRequest::Kill).await;
-            until(&case, async || it.has_ended()).await;
+            until(async || it.has_ended()).await;
         }
     }
     it.release();
-    until(&case, async || it.is_settled().await).await;
+    until(async || it.is_settled().await).await;
 
     let holder = usize::from(it.folder.path().join("taken").exists());
     let survives = fault != Fault::Kill(holder) && fault != Fault::PowerOff;
@@ -420,7 +411,7 @@ async fn the_cause_of_a_failed_upgrade_is_in_the_error_and_outlives_the_vm() {
     assert!(error.contains("the layouts differ"), "{error}");
 
     it.both[OLD].signal(Signal::KILL);
-    until("the exit", async || it.has_ended()).await;
+    until(async || it.has_ended()).await;
     let status = "killed by signal 9".to_owned();
     assert_eq!(
         it.daemon.list()[0].phase,

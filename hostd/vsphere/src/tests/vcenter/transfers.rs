@@ -3,11 +3,7 @@
 use super::*;
 
 async fn wait_for(simulator: &Simulator, condition: fn(&Stats) -> bool) {
-    let started = Instant::now();
-    while !condition(&simulator.stats().unwrap()) {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    hostd_testing::until(async || condition(&simulator.stats().unwrap())).await;
 }
 
 #[tokio::test]

@@ -10,9 +10,10 @@ use api::pools::PoolPhase;
 use api::tasks::TaskPhase;
 use api::vms::{Vm, VmIntent, VmPhase};
 use api::volumes::Volume;
+use hostd_testing::retry_within;
 use serde_json::{from_value, json};
 
-use super::{Content, FIRST_SLOTS, HOSTS, Scenario, Site, retry};
+use super::{Content, FIRST_SLOTS, HOSTS, Scenario, Site};
 
 /// How long a host may keep the process of a VM that has left, once all tasks have ended.
 const CLEANUP_TIME: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ impl<S: Site> Scenario<'_, S> {
     pub(super) async fn settle(&mut self) -> Result<()> {
         let no_zone = from_value(json!({"zone": null}))?;
         let mut surplus = Vec::new();
-        retry("the cluster has settled", S::PATIENCE, async || {
+        retry_within("the cluster has settled", S::PATIENCE, async || {
             // A write returns once its host has applied it, so later reads there are current.
             for host in (0..HOSTS).rev() {
                 let api = self.site.api(host)?;
@@ -92,7 +93,7 @@ impl<S: Site> Scenario<'_, S> {
 
     /// The guest gets no chance to flush anything.
     pub(super) async fn power_off(&self, name: &str) -> Result<()> {
-        retry("the VM is off", S::PATIENCE, async || {
+        retry_within("the VM is off", S::PATIENCE, async || {
             let vm = self.api.vm_get(name).await?;
             let is_down = matches!(vm.phase, VmPhase::Stopped | VmPhase::Failed);
             if !is_down || vm.intent != VmIntent::Stopped {
@@ -123,7 +124,7 @@ impl<S: Site> Scenario<'_, S> {
         name: &str,
         alternative: Option<Content>,
     ) -> Result<()> {
-        let stamps = retry(&format!("`{name}` reads"), S::PATIENCE, async || {
+        let stamps = retry_within(&format!("`{name}` reads"), S::PATIENCE, async || {
             self.read_slots(name).await
         })
         .await?;
@@ -137,7 +138,7 @@ impl<S: Site> Scenario<'_, S> {
         // The last slot lies in the part that the disk gained last.
         for slot in [self.random.below(count) as u64, count as u64 - 1] {
             let stamp = self.next_serial();
-            retry(&format!("`{name}` writes"), S::PATIENCE, async || {
+            retry_within(&format!("`{name}` writes"), S::PATIENCE, async || {
                 self.write_slot(name, slot, stamp).await
             })
             .await?;
@@ -151,7 +152,7 @@ impl<S: Site> Scenario<'_, S> {
     pub(super) async fn check_copy(&mut self, name: &str, content: Content) -> Result<()> {
         self.disks.insert(name.to_owned(), content);
         self.exercise(name, None).await?;
-        retry("the disk is complete", S::PATIENCE, async || {
+        retry_within("the disk is complete", S::PATIENCE, async || {
             let volume = self.volume_of(&self.api.vm_get(name).await?).await?;
             self.volumes.insert(volume.id);
             ensure!(volume.copy.is_none(), "{volume:?}");
@@ -165,7 +166,7 @@ impl<S: Site> Scenario<'_, S> {
     /// Deletes a VM with its volumes, if it exists.
     pub(super) async fn delete_vm(&mut self, name: &str) -> Result<()> {
         self.disks.remove(name);
-        retry(&format!("`{name}` is deleted"), S::PATIENCE, async || {
+        retry_within(&format!("`{name}` is deleted"), S::PATIENCE, async || {
             match self.api.vm_get(name).await {
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => return Ok(()),
                 Ok(vm) if vm.phase == VmPhase::Deleting => bail!("{vm:?}"),
@@ -193,12 +194,12 @@ impl<S: Site> Scenario<'_, S> {
             self.note(format!("restoring {} as {name}", backup.notes));
             let request = from_value(json!({"name": name, "local": true}))?;
             let restore = async || Ok(self.api.vm_backup_restore(backup.id, &request).await?.task);
-            let task = retry("the restore is accepted", S::PATIENCE, restore).await?;
+            let task = retry_within("the restore is accepted", S::PATIENCE, restore).await?;
             self.api.task_wait(task, S::PATIENCE).await?;
             self.check_copy(&name, content).await?;
             self.delete_vm(&name).await?;
             let delete = async || Ok(self.api.vm_backup_delete(backup.id).await?.task);
-            let task = retry("the deletion is accepted", S::PATIENCE, delete).await?;
+            let task = retry_within("the deletion is accepted", S::PATIENCE, delete).await?;
             self.api.task_wait(task, S::PATIENCE).await?;
         }
         ensure!(self.backups.is_empty(), "lost backups: {:?}", self.backups);
@@ -213,7 +214,7 @@ impl<S: Site> Scenario<'_, S> {
             self.delete_vm(name).await?;
         }
         self.settle().await?;
-        retry("nothing is left", S::PATIENCE, async || {
+        retry_within("nothing is left", S::PATIENCE, async || {
             let vms = self.api.vm_list().await?.items;
             ensure!(vms.is_empty(), "{vms:?}");
             let volumes = self.api.volume_list().await?.items;

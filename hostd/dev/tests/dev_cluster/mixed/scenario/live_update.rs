@@ -3,8 +3,9 @@
 use std::io::Cursor;
 
 use anyhow::{Result, anyhow, ensure};
+use hostd_testing::retry_within;
 
-use super::{Scenario, Site, retry};
+use super::{Scenario, Site};
 
 impl<S: Site> Scenario<'_, S> {
     /// Returns the staged version, which is newer than that of any host.
@@ -13,7 +14,7 @@ impl<S: Site> Scenario<'_, S> {
         let image = self.site.live_image(&version)?;
         let (api, id, len) = (self.site.api(host)?, self.hosts[host], image.len() as u64);
         let api = api.with_reply_within(S::PATIENCE);
-        retry("the update is staged", S::PATIENCE, async || {
+        retry_within("the update is staged", S::PATIENCE, async || {
             Ok(api
                 .host_update(id, Cursor::new(image.clone()), len, None)
                 .await?)
@@ -30,7 +31,7 @@ impl<S: Site> Scenario<'_, S> {
         version: &str,
     ) -> Result<Result<()>> {
         let (api, id) = (self.site.api(host)?, self.hosts[host]);
-        let status = retry("the update has ended", S::PATIENCE, async || {
+        let status = retry_within("the update has ended", S::PATIENCE, async || {
             let status = api.host_boot_get(id).await?;
             ensure!(
                 !status.on_trial && status.pending_vm_upgrades == 0,

@@ -16,10 +16,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api::client::Client;
 use api::ids::{HostId, VolumeId};
 use api::vms::Vm;
+use hostd_testing::{Random, retry_within};
 use serde_json::{Value, from_value, json};
 
+pub use self::plan::Fault;
 use self::plan::Operation;
-pub use self::plan::{Fault, Random};
 
 pub const HOSTS: usize = 3;
 /// The name of the backup target that a site provides.
@@ -106,30 +107,9 @@ pub fn pool_kinds(default: &[&'static str], all: &[&'static str]) -> Result<Vec<
     list.split(',').map(find).collect()
 }
 
-pub async fn retry<T>(
-    what: &str,
-    limit: Duration,
-    mut attempt: impl AsyncFnMut() -> Result<T>,
-) -> Result<T> {
-    let deadline = Instant::now() + limit;
-    let mut next_report = Instant::now() + limit / 15;
-    loop {
-        match attempt().await {
-            Err(error) if Instant::now() < deadline => {
-                if Instant::now() > next_report {
-                    println!("           still waiting until {what}: {error:#}");
-                    next_report = Instant::now() + limit / 15;
-                }
-                tokio::time::sleep(limit / 1000).await;
-            }
-            result => return result.with_context(|| format!("waiting until {what}")),
-        }
-    }
-}
-
 /// Creates the cluster key, and activates it by importing its export.
 pub async fn enable_encryption(api: &Client, limit: Duration) -> Result<()> {
-    retry("the cluster has a key", limit, async || {
+    retry_within("the cluster has a key", limit, async || {
         api.cluster_key_create().await?;
         let file = api.cluster_key_export().await?;
         api.cluster_key_import(&file).await?;
@@ -228,7 +208,9 @@ impl<'a, S: Site> Scenario<'a, S> {
         });
         let mut rounds = 0_u32;
         'rounds: while rounds == 0 || self.started.elapsed() < duration {
-            for (operation, fault, vm) in self.random.round(&operations, S::FAULTS, &self.pools) {
+            for (operation, fault, vm) in
+                plan::round(&mut self.random, &operations, S::FAULTS, &self.pools)
+            {
                 if rounds > 0 && self.started.elapsed() >= duration {
                     break 'rounds;
                 }
@@ -281,7 +263,7 @@ impl<'a, S: Site> Scenario<'a, S> {
             "pool": (pool != "local").then_some(pool),
         }))?;
         let create = async || Ok(api.volume_create(&request).await?.task);
-        let task = retry("the volume is accepted", S::PATIENCE, create).await?;
+        let task = retry_within("the volume is accepted", S::PATIENCE, create).await?;
         api.task_wait(task, S::PATIENCE).await?;
         let mut request = self.site.vm_template()?;
         request["name"] = json!(pool);
@@ -289,7 +271,7 @@ impl<'a, S: Site> Scenario<'a, S> {
         request["disks"] = json!([{"volume": volume}]);
         let request = from_value(request)?;
         let create = async || Ok(api.vm_create(&request).await?);
-        retry("the VM is accepted", S::PATIENCE, create).await?;
+        retry_within("the VM is accepted", S::PATIENCE, create).await?;
         self.disks.insert(pool.to_owned(), Content::new());
         self.exercise(pool, None).await
     }

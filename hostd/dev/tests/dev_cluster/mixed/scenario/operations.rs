@@ -6,9 +6,10 @@ use api::ids::TaskId;
 use api::pools::PoolFeature;
 use api::tasks::TaskPhase;
 use api::vms::{Vm, VmPhase};
+use hostd_testing::retry_within;
 use serde_json::{from_value, json};
 
-use super::{Content, Fault, HOSTS, Operation, Scenario, Site, TARGET, retry};
+use super::{Content, Fault, HOSTS, Operation, Scenario, Site, TARGET};
 
 /// What an operation does to the model if it succeeds.
 enum Effect {
@@ -89,7 +90,7 @@ impl<S: Site> Scenario<'_, S> {
 
     /// Prefers `name`. If every VM has left shared storage, they return to their own pools.
     async fn protected_vm(&mut self, name: &'static str) -> Result<&'static str> {
-        retry(
+        retry_within(
             "no live update suspends failover",
             S::PATIENCE,
             async || {
@@ -195,7 +196,7 @@ impl<S: Site> Scenario<'_, S> {
             }
             let off = from_value(json!({"on": false}))?;
             let end = async || Ok(self.api.host_maintenance_set(vm.host, &off).await?);
-            retry("maintenance has ended", S::PATIENCE, end).await?;
+            retry_within("maintenance has ended", S::PATIENCE, end).await?;
         }
         match &outcome {
             Ok(()) => *self.successes.entry(operation).or_default() += 1,
@@ -333,7 +334,7 @@ impl<S: Site> Scenario<'_, S> {
             }
             Operation::Revert | Operation::DeleteSnapshot => {
                 let snapshots = api.vm_snapshot_list(name).await?.items;
-                let snapshot = self.random.pick(snapshots).context("no snapshot")?.name;
+                let snapshot = self.random.take(snapshots).context("no snapshot")?.name;
                 let snapshot = snapshot.as_str();
                 self.note(format!("  snapshot {snapshot}"));
                 if operation == Operation::Revert {
@@ -411,7 +412,7 @@ impl<S: Site> Scenario<'_, S> {
             }
             Operation::Restore | Operation::InstantRestore | Operation::RestoreInPlace => {
                 let backups = self.backups_of(name).await?;
-                let backup = self.random.pick(backups).context("no backup")?;
+                let backup = self.random.take(backups).context("no backup")?;
                 let content = self.points.get(&backup.notes);
                 let content = content.context("an unknown backup")?.clone();
                 // In an iSCSI pool, the restored disk would get the size of a larger LUN.
@@ -449,7 +450,7 @@ impl<S: Site> Scenario<'_, S> {
     /// A task may fail, which is the inner error, but it must end.
     async fn outcome(&self, tasks: &[TaskId]) -> Result<Result<()>> {
         for task in tasks {
-            let phase = retry("the task has ended", S::PATIENCE, async || {
+            let phase = retry_within("the task has ended", S::PATIENCE, async || {
                 let task = self.api.task_get(*task, None).await?;
                 ensure!(task.phase != TaskPhase::Running, "{task:?}");
                 Ok(task.phase)
@@ -463,7 +464,7 @@ impl<S: Site> Scenario<'_, S> {
 
     /// A VM may be unable to leave, which is the inner error, but the evacuation must end.
     async fn evacuation(&self, host: usize) -> Result<Result<()>> {
-        let staying = retry("the evacuation has ended", S::PATIENCE, async || {
+        let staying = retry_within("the evacuation has ended", S::PATIENCE, async || {
             let host = self.api.host_get(self.hosts[host]).await?;
             let mut vms = host.maintenance.context("not in maintenance")?.staying;
             for vm in &vms {
@@ -487,7 +488,7 @@ impl<S: Site> Scenario<'_, S> {
         let survivor = self.site.api((host + 1) % HOSTS)?;
         Box::pin(self.site.watch_journal(vm, host)).await?;
         self.site.inject(Fault::PowerCut, host).await?;
-        retry("the VM runs elsewhere", S::PATIENCE, async || {
+        retry_within("the VM runs elsewhere", S::PATIENCE, async || {
             let now = survivor.vm_get(vm.id).await?;
             ensure!(
                 now.host != vm.host && now.phase == VmPhase::Running,

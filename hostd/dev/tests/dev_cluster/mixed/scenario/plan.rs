@@ -1,5 +1,7 @@
 //! The operations and faults, and their seeded order.
 
+use hostd_testing::Random;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     Snapshot,
@@ -71,43 +73,19 @@ impl Fault {
     ];
 }
 
-/// SplitMix64.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % limit as u64) as usize
-    }
-
-    pub fn pick<T>(&mut self, mut items: Vec<T>) -> Option<T> {
-        let index = self.below(items.len().max(1));
-        (index < items.len()).then(|| items.swap_remove(index))
-    }
-
-    fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {
-        for last in 1..items.len() {
-            items.swap(last, self.below(last + 1));
-        }
-        items
-    }
-
-    /// Each operation and each fault once, spread evenly over the VMs.
-    pub fn round(
-        &mut self,
-        operations: &[Operation],
-        faults: &[Fault],
-        vms: &[&'static str],
-    ) -> Vec<(Operation, Option<Fault>, &'static str)> {
-        let (mut faults, vms) = (faults.iter().copied(), self.shuffled(vms.to_vec()));
-        let step = |(operation, vm)| match operation {
-            Operation::Failover => (operation, None, vm),
-            _ => (operation, faults.next(), vm),
-        };
-        let operations = self.shuffled(operations.to_vec()).into_iter();
-        let steps = operations.zip(vms.into_iter().cycle()).map(step).collect();
-        self.shuffled(steps)
-    }
+/// Each operation and each fault once, spread evenly over the VMs.
+pub fn round(
+    random: &mut Random,
+    operations: &[Operation],
+    faults: &[Fault],
+    vms: &[&'static str],
+) -> Vec<(Operation, Option<Fault>, &'static str)> {
+    let (mut faults, vms) = (faults.iter().copied(), random.shuffled(vms.to_vec()));
+    let step = |(operation, vm)| match operation {
+        Operation::Failover => (operation, None, vm),
+        _ => (operation, faults.next(), vm),
+    };
+    let operations = random.shuffled(operations.to_vec()).into_iter();
+    let steps = operations.zip(vms.into_iter().cycle()).map(step).collect();
+    random.shuffled(steps)
 }

@@ -1,7 +1,6 @@
 //! The output of `thin_dump`.
 
 use super::*;
-use crate::driver::mutation;
 
 const DUMP: &str = r#"<superblock uuid="" time="1" data_block_size="512" nr_data_blocks="0">
   <device dev_id="2" mapped_blocks="5" transaction="1" creation_time="0" snap_time="1">
@@ -27,7 +26,7 @@ fn only_a_complete_dump_gives_ranges() {
 
 #[test]
 fn a_damaged_dump_gives_sorted_ranges_or_none() {
-    mutation::run(|random| {
+    hostd_testing::fuzz(300, |random| {
         let mut bytes = DUMP.as_bytes().to_vec();
         random.mutate(&mut bytes);
         let ranges = parse(&bytes[..]);

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use hostd_testing::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -22,14 +23,6 @@ async fn listen() -> (TcpListener, NfsClient) {
         minor_version: 1,
     };
     (listener, client)
-}
-
-async fn until(holds: impl Fn() -> bool) {
-    let deadline = deadline();
-    while !holds() {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 struct Ganesha {
@@ -66,8 +59,10 @@ impl Ganesha {
         server.env("LD_PRELOAD", file("stall.so"));
         server.envs([("STALL", file("stall")), ("STALLED", file("stalled"))]);
         let _process = server.arg("-F").kill_on_drop(true).spawn().unwrap();
-        until(|| fs::read_to_string(file("log")).is_ok_and(|it| it.contains("SERVER INITIALIZED")))
-            .await;
+        until(async || {
+            fs::read_to_string(file("log")).is_ok_and(|it| it.contains("SERVER INITIALIZED"))
+        })
+        .await;
         Self {
             _process,
             folder,
@@ -115,7 +110,7 @@ async fn ganesha_lets_a_stalled_write_overwrite_the_next_owners_data() {
     let mut old = locked(&server.host).await;
     fs::write(server.file("stall"), "").unwrap();
     let take_over = async {
-        until(|| server.file("stalled").exists()).await;
+        until(async || server.file("stalled").exists()).await;
         assert!(revoke(&server.host, deadline()).await.unwrap());
         let mut new = locked(&scratch(&server.host)).await;
         new.write().await.unwrap();
@@ -185,7 +180,7 @@ mod fuzz {
 
     #[test]
     fn fuzz_nfs_replies() {
-        crate::driver::mutation::run(|random| {
+        hostd_testing::fuzz(300, |random| {
             let valid = [&[1_u32][..], &[0; 22], &[8, 0x0100_0100, 0]].concat();
             let mut bytes = Vec::from_iter(valid.iter().flat_map(|it| it.to_be_bytes()));
             random.mutate(&mut bytes);

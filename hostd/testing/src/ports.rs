@@ -1,6 +1,4 @@
 //! Loopback ports for servers that start later, or that stop and start again.
-//!
-//! Other crates include this file, so it uses nothing of the crate.
 
 use std::collections::VecDeque;
 use std::io;
