@@ -302,8 +302,8 @@ lint: $(DASHBOARD) $(PYTHON_CLIENT) ## Check formatting, types and lints (LINT_D
 sizes: test-binaries
 	testbed/check-sizes.sh $(TEST_BUILD)
 
-check: lint sizes ## Check formatting, lints, code size, licences and generated files
-	$(CARGO) tests --quiet --test tidy --test openapi
+check: lint sizes nextest ## Check formatting, lints, code size, licences, the layout and generated files
+	$(TEST_BUILD)/testbed test native --tier check
 
 verify: ## Run the CI script
 	.ci/run

@@ -70,6 +70,17 @@ impl Stage {
         }
     }
 
+    /// How long the stage's short tier should take on two cores. Time never fails a test.
+    fn budget(self) -> Option<Duration> {
+        match self {
+            Self::Unit => Some(Duration::from_mins(8)),
+            Self::Browser => Some(Duration::from_mins(3)),
+            Self::Kvm => Some(Duration::from_mins(4)),
+            Self::Testbed => Some(Duration::from_mins(7)),
+            Self::Intel => None,
+        }
+    }
+
     fn name(self) -> &'static str {
         match self {
             Self::Unit => "native",
@@ -84,9 +95,11 @@ impl Stage {
 /// How much of each stage runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Tier {
+    /// The short tier's checks of generated files and of the layout.
+    Check,
     /// The tests that CI runs.
     Short,
-    /// The short tier, and each mechanism once on appliances.
+    /// The short tier, its slow variants, and each mechanism once on appliances.
     Prove,
     /// Every test, including those marked `#[ignore]`, except the two kinds below.
     Full,
@@ -131,14 +144,17 @@ impl Selection<'_> {
         let (selected, excluded): (Vec<_>, Vec<_>) =
             tests.into_iter().partition(|it| it.is_in_tier);
         ensure!(!selected.is_empty(), "no test matches the selection");
-        if !matches!(self.tier, Some(Tier::Measurements | Tier::Soak)) {
+        if !matches!(
+            self.tier,
+            Some(Tier::Check | Tier::Measurements | Tier::Soak)
+        ) {
             totals.add_excluded(excluded.len());
         }
         let environment = prerequisites::provide(selected.iter())?;
         let may_skip = std::env::var_os("LQX_NO_SKIPS").is_none();
         let mut recorder = Recorder::open()?;
         recorder.read_inputs(selected.iter(), &environment)?;
-        totals.add_time("build", started.elapsed());
+        totals.add_time("build", started.elapsed(), None);
         for &stage in self.stages {
             let batch = Vec::from_iter(selected.iter().filter(|it| it.stage == stage).cloned());
             match (stage, batch.len()) {
@@ -160,7 +176,9 @@ impl Selection<'_> {
                     totals.add_failure(&format!("{} stage", stage.name()), &format!("{error:#}"));
                 }
             }
-            totals.add_time(stage.name(), started.elapsed());
+            let is_short = self.effective_tier() == Some(Tier::Short);
+            let budget = stage.budget().filter(|_| is_short);
+            totals.add_time(stage.name(), started.elapsed(), budget);
         }
         println!("{totals}");
         Ok(totals.failed() == 0)
@@ -177,6 +195,7 @@ impl Selection<'_> {
     fn profile(&self) -> &'static str {
         let names = |kind| self.only.is_some_and(|only| only.contains(kind));
         match self.effective_tier() {
+            Some(Tier::Check) => "check",
             Some(Tier::Measurements) => "measurements",
             Some(Tier::Soak) => "soak",
             // A measurement or a soak test can still be selected by its name.
@@ -233,7 +252,7 @@ impl Selection<'_> {
         list.args(["--profile", self.profile(), "--message-format", "json"]);
         if !matches!(
             self.effective_tier(),
-            None | Some(Tier::Short | Tier::Prove)
+            None | Some(Tier::Check | Tier::Short | Tier::Prove)
         ) {
             list.args(["--run-ignored", "all"]);
         }
@@ -255,7 +274,7 @@ impl Selection<'_> {
     /// The name of the selected one of the [`browser_suites`].
     fn browser_suite(&self) -> Option<&str> {
         let name = match self.effective_tier() {
-            Some(Tier::Measurements | Tier::Soak) => return None,
+            Some(Tier::Check | Tier::Measurements | Tier::Soak) => return None,
             Some(Tier::Full) => "dashboard::full",
             _ => "dashboard::short",
         };

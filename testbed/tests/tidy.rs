@@ -265,6 +265,21 @@ fn a_rust_file_opens_by_saying_what_it_is_for_and_stays_readable() {
     }
 }
 
+/// `make check` selects these tests by their names.
+#[test]
+fn a_test_that_rewrites_a_file_is_part_of_make_check() {
+    let rewrites = regex::Regex::new(r#"expect_file!\[|var_os\("UPDATE_EXPECT"\)"#).unwrap();
+    for path in files() {
+        let is_rust = path.extension().is_some_and(|it| it == "rs");
+        let source = is_rust.then(|| text(&path)).flatten().unwrap_or_default();
+        assert!(
+            !rewrites.is_match(&source) || source.contains("fn generated_"),
+            "{} needs a test whose name begins with `generated_`",
+            path.display()
+        );
+    }
+}
+
 #[test]
 fn the_readme_names_only_targets_that_exist() {
     let makefile = text(Path::new("Makefile")).expect("Makefile");

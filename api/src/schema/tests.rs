@@ -8,7 +8,7 @@ use super::Stored;
 use crate::endpoints::{self, Body, Json, Schemas};
 
 #[test]
-fn the_stored_schemas_are_fresh() {
+fn generated_schemas_are_current() {
     let mut all = Schemas::new();
     Json::<crate::ApiError>::schema(&mut all);
     Json::<crate::ids::RequestId>::schema(&mut all);
@@ -31,7 +31,7 @@ fn the_stored_schemas_are_fresh() {
 }
 
 #[test]
-fn the_committed_document_is_fresh() {
+fn generated_document_is_current() {
     expect_file!["../../openapi.json"].assert_eq(&crate::openapi::text());
 }
 

@@ -73,7 +73,7 @@ fn pages() -> BTreeMap<String, String> {
 }
 
 #[test]
-fn the_cli_reference_is_current() {
+fn generated_reference_is_current() {
     let docs = Path::new(DOCS);
     let pages = pages();
     for (name, text) in &pages {

@@ -63,7 +63,8 @@ pub struct Totals {
     /// Test name and the end of its output.
     failures: Vec<(String, String)>,
     test_times: Vec<(Duration, String)>,
-    stage_times: Vec<(String, Duration)>,
+    /// Name, time and budget.
+    stage_times: Vec<(String, Duration, Option<Duration>)>,
 }
 
 impl Totals {
@@ -71,8 +72,8 @@ impl Totals {
         self.failures.len()
     }
 
-    pub(super) fn add_time(&mut self, stage: &str, time: Duration) {
-        self.stage_times.push((stage.to_owned(), time));
+    pub(super) fn add_time(&mut self, stage: &str, time: Duration, budget: Option<Duration>) {
+        self.stage_times.push((stage.to_owned(), time, budget));
     }
 
     pub(super) fn add_excluded(&mut self, count: usize) {
@@ -149,8 +150,13 @@ impl fmt::Display for Totals {
             writeln!(f, "{:7.1} s  {name}", time.as_secs_f64())?;
         }
         writeln!(f, "== Stage times")?;
-        for (stage, time) in &self.stage_times {
-            writeln!(f, "{}  {stage}", minutes(*time))?;
+        for (stage, time, budget) in &self.stage_times {
+            write!(f, "{}  {stage}", minutes(*time))?;
+            if let Some(budget) = budget {
+                let verdict = if time > budget { "OVER" } else { "within" };
+                write!(f, ", {verdict} its budget of {} min", budget.as_secs() / 60)?;
+            }
+            writeln!(f)?;
         }
         writeln!(f, "== Results")?;
         for (name, reason) in &self.skipped {
@@ -197,7 +203,7 @@ mod tests {
         assert_eq!(results.len(), 5);
         results.into_iter().for_each(|result| totals.add(result));
         totals.add_excluded(3);
-        totals.add_time("kvm", Duration::from_secs(67));
+        totals.add_time("kvm", Duration::from_secs(67), Some(Duration::from_mins(1)));
         expect![[r#"
             == Last output of kvm b
             SKIP: one part, and then it failed
@@ -212,7 +218,7 @@ mod tests {
                 0.2 s  kvm c
                 0.1 s  kvm a
             == Stage times
-              1 min  7 s  kvm
+              1 min  7 s  kvm, OVER its budget of 1 min
             == Results
             skipped kvm a: no image
             skipped kvm c: no /dev/kvm

@@ -141,7 +141,7 @@ fn summarize(
             let result = entry.result.clone();
             totals.add(if may_skip { result } else { result.required() });
         }
-        totals.add_time(&group.name, time);
+        totals.add_time(&group.name, time, None);
         (left, total) = (left + missing.len(), total + time);
         if !missing.is_empty() {
             text += &format!("== Left in {}: {} tests\n", group.name, missing.len());
@@ -153,7 +153,7 @@ fn summarize(
             };
         }
     }
-    totals.add_time("total", total);
+    totals.add_time("total", total, None);
     let verdict = match (totals.failed(), left) {
         (0, 0) => Verdict::Passed,
         (0, _) => Verdict::Incomplete,

@@ -10,6 +10,8 @@ use super::listing::Test;
 use crate::artifacts::repository;
 
 pub(super) const FILE: &str = ".config/tests.toml";
+/// The proof's group for the tests of its own tier.
+const SLOW_GROUP: &str = "slow";
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Table {
@@ -62,10 +64,9 @@ impl Table {
             if let Some(group) = &row.group {
                 ensure!(table.groups.contains(group), "unknown group `{group}`");
             }
-            let is_for_intel = matches!(row.tier, Some(SmallestTier::Prove | SmallestTier::None));
             ensure!(
-                !is_for_intel || binary.starts_with(super::intel::PREFIX),
-                "the tier of `{start}` must be short or full; a group adds a test to the proof"
+                row.tier != Some(SmallestTier::None) || binary.starts_with(super::intel::PREFIX),
+                "the tier of `{start}` must be short, prove or full"
             );
         }
         Ok(table)
@@ -86,6 +87,9 @@ impl Table {
             merged.load = row.load.or(merged.load);
             merged.needs.extend(row.needs.iter().cloned());
             merged.inputs.extend(row.inputs.iter().cloned());
+        }
+        if merged.tier == Some(SmallestTier::Prove) {
+            merged.group.get_or_insert_with(|| SLOW_GROUP.to_owned());
         }
         merged
     }
@@ -137,6 +141,13 @@ mod tests {
     }
 
     #[test]
+    fn the_tier_of_the_proof_has_a_group_and_its_exceptions_have_none() {
+        let table = Table::parse("lab.a.tier = 'prove'\nlab.ab.tier = 'short'").unwrap();
+        let groups = ["a", "ab"].map(|it| table.declaration("lab", it).group);
+        assert_eq!(groups, [Some(SLOW_GROUP.to_owned()), None]);
+    }
+
+    #[test]
     fn a_renamed_test_or_binary_is_an_error() {
         let check = |text, is_complete| {
             let table = Table::parse(text).unwrap();
@@ -152,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_mistyped_row_is_an_error() {
-        for row in ["group = 'gone'", "need = ['root']", "tier = 'prove'"] {
+        for row in ["group = 'gone'", "need = ['root']", "tier = 'none'"] {
             assert!(Table::parse(&format!("lab.a.{row}")).is_err(), "{row}");
         }
     }

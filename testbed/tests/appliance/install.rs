@@ -34,19 +34,23 @@ fn from_iso(lab: &Lab, hardware: Hardware, disk: &Path, seed: Option<&str>) -> R
     config.start(lab.folder())
 }
 
-/// ISO and seed: nobody touches it, and it comes up from its own disk. The medium stays in, as it does in a real rack. A
-/// machine with SATA disks.
+/// Installs to `disk` from the ISO, and enrols the installed host as the lab's appliance.
+async fn install_from_seed(lab: &mut Lab, disk: &Path) -> Result<()> {
+    media::blank(disk, DISK_BYTES)?;
+    let seed = "[install]\ndisk = \"lab-disk-0\"\nerase = \"lab-disk-0\"\nhostname = \"seeded\"\n";
+    let machine = from_iso(lab, Hardware::Older, disk, Some(seed))?;
+    // Installing, restarting, booting from the disk, and its status screen: all of it must pass by for this to appear.
+    lab.keep(Appliance::enrol(machine, BOOT).await?)?;
+    Ok(())
+}
+
+/// The medium stays in, as it does in a real rack. The machine has SATA disks.
 #[test]
 fn a_seed_installs_without_anybody() -> Result<()> {
     lab_test("a_seed_installs_without_anybody", async |lab| {
         let disk = lab.file("disk.raw");
-        media::blank(&disk, DISK_BYTES)?;
-        let seed =
-            "[install]\ndisk = \"lab-disk-0\"\nerase = \"lab-disk-0\"\nhostname = \"seeded\"\n";
-        let next = without_engines(&variant("99.0", KERNEL_ARGUMENTS, &build_keys()?)?)?;
-        let machine = from_iso(lab, Hardware::Older, &disk, Some(seed))?;
-        // Installing, restarting, booting from the disk, and its status screen: all of it must pass by for this to appear.
-        let appliance = lab.keep(Appliance::enrol(machine, BOOT).await?)?;
+        install_from_seed(lab, &disk).await?;
+        let appliance = lab.appliance()?;
         let system = appliance.api.system_get().await?;
         ensure!(system.mode == Mode::Run, "{system:?}");
         ensure!(
@@ -58,6 +62,18 @@ fn a_seed_installs_without_anybody() -> Result<()> {
         );
         let hosts = appliance.api.host_list().await?.items;
         ensure!(hosts.len() == 1 && hosts[0].inventory.kvm, "{hosts:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn an_installer_boots_the_updated_system() -> Result<()> {
+    lab_test("an_installer_boots_the_updated_system", async |lab| {
+        let disk = lab.file("disk.raw");
+        let next = without_engines(&variant("99.0", KERNEL_ARGUMENTS, &build_keys()?)?)?;
+        install_from_seed(lab, &disk).await?;
+        let appliance = lab.appliance()?;
+        let hosts = appliance.api.host_list().await?.items;
 
         // Another version is written beside the one that runs.
         let name = &hosts[0].name;

@@ -58,7 +58,7 @@ fn label(activity: Activity) -> &'static str {
 }
 
 #[test]
-fn the_manual_shows_the_table() {
+fn generated_page_shows_the_table() {
     let mut table =
         "| Operation | State or activity | Outcome | Why |\n|---|---|---|---|\n".to_owned();
     for (operation, title) in Operation::ALL {

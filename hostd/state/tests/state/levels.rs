@@ -12,8 +12,6 @@ use hostd_state::apply::level::{LEVEL, needs};
 use hostd_state::apply::snapshot::{self, SnapshotError};
 use hostd_state::{Command, Meta, State};
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -96,25 +94,7 @@ fn a_state_of_a_later_version_is_refused() {
 /// Some sequences of commands as they were asked for at the first level: a line each, with an empty one between two sequences.
 fn first_log() -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/levels/1.jsonl");
-    if std::env::var_os("UPDATE_EXPECT").is_none() || path.exists() {
-        return fs::read_to_string(&path).unwrap();
-    }
-    let mut runner = TestRunner::deterministic();
-    let mut log = String::new();
-    for _ in 0..6 {
-        let sequence = any::sequence().new_tree(&mut runner).unwrap().current();
-        let mut state = State::default();
-        for (revision, (meta, command)) in (1..).zip(sequence) {
-            let command = any::at(&state, command);
-            let _ = state.apply(revision, &meta, &command);
-            log += &serde_json::to_string(&(meta, command)).unwrap();
-            log += "\n";
-        }
-        log += "\n";
-    }
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, &log).unwrap();
-    log
+    fs::read_to_string(path).unwrap()
 }
 
 /// Hosts of the first level decide like this. If it is different now, a cluster with such hosts in it falls apart: their states are not the same

@@ -263,7 +263,7 @@ fn table() -> String {
 }
 
 #[test]
-fn the_manual_shows_what_each_kind_of_pool_accepts() {
+fn generated_page_shows_what_each_kind_of_pool_accepts() {
     let page = fs::read_to_string(PAGE).unwrap();
     let (before, rest) = page.split_once("| Operation |").unwrap();
     let (_, after) = rest.split_once("\n\n").unwrap();

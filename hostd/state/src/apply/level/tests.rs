@@ -105,7 +105,7 @@ fn word(field: &RefOr<Schema>) -> Option<String> {
 }
 
 #[test]
-fn what_commands_can_hold_is_listed_and_older_hosts_know_what_older_lists_have() {
+fn generated_list_has_what_commands_can_hold_and_older_lists_stay_valid() {
     let mut paths = Walk::of::<Command>("");
     paths.extend(Walk::of::<Meta>("meta"));
     let (last, before) = LISTS.split_last().unwrap();
