@@ -311,7 +311,8 @@ async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
     println!("{case}");
     let mut it = Upgrade::at(point).await;
     let [old, new] = it.both.each_ref().map(|it| it.identity);
-    assert!(it.daemon.has_adopted_leases(), "{case}");
+    // While the heir waits at `taken`, the old process is free to finish and exit.
+    assert!(point == "taken" || it.daemon.has_adopted_leases(), "{case}");
     if daemon != Daemon::Stays {
         it.daemon.shutdown().await;
     }
