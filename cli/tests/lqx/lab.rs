@@ -80,21 +80,28 @@ impl Lab {
     }
 
     pub fn spawn_with(&self, line: &str, stdin: Stdio, environment: &[(String, String)]) -> Lqx {
-        let mut lqx = Command::new(env!("CARGO_BIN_EXE_lqx"));
-        lqx.env_clear()
+        // With `current_dir`, a static program forks, which copies the page tables of the cluster.
+        let mut lqx = Command::new("/usr/bin/env");
+        lqx.arg("--chdir")
+            .arg(self.dir.path())
+            .arg(env!("CARGO_BIN_EXE_lqx"))
+            .env_clear()
             .env("LQX_CONFIG", &self.cluster.lqx_config)
             .envs(environment.iter().cloned())
             .stdin(stdin);
-        self.spawn_program(&mut lqx, line)
+        self.launch(&mut lqx, line)
     }
 
     /// Starts any build of `lqx` in the working directory.
     pub fn spawn_program(&self, lqx: &mut Command, line: &str) -> Lqx {
+        self.launch(lqx.current_dir(&self.dir), line)
+    }
+
+    fn launch(&self, lqx: &mut Command, line: &str) -> Lqx {
         println!("$ lqx {line}");
         let [out, err] = [(); 2].map(|()| NamedTempFile::new().unwrap());
         let child = lqx
             .args(shlex::split(line).unwrap())
-            .current_dir(&self.dir)
             .stdout(File::create(&out).unwrap())
             .stderr(File::create(&err).unwrap())
             .spawn()
