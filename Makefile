@@ -245,7 +245,7 @@ MINUTES_LEFT = $$(left=$$(( $(MINUTES) - ($$(date +%s) - $(STARTED) + 59) / 60 )
 
 RESUME = $(or $(FILTER),--resume $(if $(MINUTES),--minutes $(MINUTES_LEFT)) $(if $(GROUP),--group $(GROUP)))
 
-prove: deps images ## Run the short tier, then each mechanism once on appliances; resumes (MINUTES=limit, GROUP=a,b, SEED=n)
+prove: deps images ## Run the short tier, its slow variants, and each mechanism once on appliances; resumes (MINUTES=limit, GROUP=a,b, SEED=n)
 	$(TESTBED) test --tier prove $(RESUME) $(if $(SEED),--seed $(SEED))
 
 test-full: deps images ## Run every variant; takes hours and resumes (MINUTES=limit, ONLY=text)
