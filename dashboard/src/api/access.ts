@@ -2,7 +2,7 @@
 
 import type { Action } from "~/api/generated/schema";
 import type { Operation } from "./operations";
-import { DEFAULT_PROJECT, isUsableIn, type Owned, selectedProject } from "./project";
+import { DEFAULT_PROJECT, isUsableIn, type Owned, projectOf, selectedProject } from "./project";
 import { useAllowed, useApi, useItems } from "./queries";
 
 export const useAccess = () => useApi("session_access").data;
@@ -21,6 +21,12 @@ export function useWorkingProject() {
 export function useUsableItems<O extends Operation>(operation: O, project?: string) {
   const working = useWorkingProject();
   return useItems(operation).filter((item) => isUsableIn(project ?? working, item as Owned));
+}
+
+/** The listed objects of the working project, among which a new name must be unique. */
+export function useOwnItems<O extends Operation>(operation: O) {
+  const working = useWorkingProject();
+  return useItems(operation).filter((item) => projectOf(item as Owned) === working);
 }
 
 /** Whether lists can hold objects of more than one project. */

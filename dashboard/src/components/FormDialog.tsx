@@ -21,6 +21,7 @@ export function FormDialog({
   description,
   wide,
   sheet,
+  edited,
   submit = "Save",
   summary,
   alternative,
@@ -46,7 +47,7 @@ export function FormDialog({
     }
   }
   return (
-    <Dialog {...{ title, description, wide, sheet }}>
+    <Dialog {...{ title, description, wide, sheet, edited }}>
       <Form
         {...form}
         submit={submit}

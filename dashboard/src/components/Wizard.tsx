@@ -2,6 +2,7 @@ import { CheckIcon } from "lucide-react";
 import type { ReactNode } from "react";
 import { Button } from "~/ui/Button";
 import { Card } from "~/ui/Card";
+import { useInputGuard } from "~/ui/input-guard";
 import type { Binding } from "~/ui/use-form";
 import { Form } from "./Form";
 
@@ -31,8 +32,9 @@ export function Wizard({
 }: WizardProps) {
   const title = titles[position] ?? "";
   const last = position === titles.length - 1;
+  const { onChange } = useInputGuard();
   return (
-    <div className="wizard" data-wide={wide}>
+    <div className="wizard" data-wide={wide} onChange={onChange}>
       <ol className="steps" aria-label="Steps">
         {titles.map((step, index) => (
           <li key={step} aria-current={index === position ? "step" : undefined}>

@@ -45,7 +45,6 @@ export function RuleForm({ rule }: { rule?: AlertRule }) {
   const projectChoices = namedChoices(useItems("project_list"));
   const { name, metric, warning, critical, seconds, all, projects, vms } = values;
   const others = useItems("alert_rule_list");
-  const exists = !rule && others.some((it) => it.name.toLowerCase() === name.toLowerCase());
   const body = {
     metric,
     seconds,
@@ -56,10 +55,9 @@ export function RuleForm({ rule }: { rule?: AlertRule }) {
   return (
     <FormDialog
       title={rule ? `Edit rule ${rule.name}` : "Create rule"}
-      whyNot={exists ? "A rule with this name exists." : undefined}
       onSubmit={() => api("alert_rule_set", { rule: name, body })}
     >
-      {!rule && <NameField {...bind("name")} />}
+      {!rule && <NameField taken={others} {...bind("name")} />}
       <SelectField label="Measurement" choices={METRICS} {...bind("metric")} />
       <FieldRow>
         <OptionalNumberField label="Warning" {...bind("warning")} />

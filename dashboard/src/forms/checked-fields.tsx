@@ -6,8 +6,13 @@ import { addressProblem, nameProblem, subnetProblem, tagsProblem } from "./valid
 
 type Props = Omit<ComponentProps<typeof TextField>, "label" | "check"> & { label?: string };
 
-export function NameField(props: Props) {
-  return <TextField label="Name" dir="auto" check={nameProblem} {...props} />;
+/** `taken` lists the objects whose names the API would refuse late, or would replace. */
+export function NameField({ taken = [], ...props }: Props & { taken?: { name: string }[] }) {
+  const isTaken = (text: string) =>
+    taken.some((it) => it.name.toLowerCase() === text.toLowerCase());
+  const check = (text: string, finished: boolean) =>
+    finished && isTaken(text) ? "This name is already in use." : nameProblem(text, finished);
+  return <TextField label="Name" dir="auto" check={check} {...props} />;
 }
 
 export function TagsField(props: Props) {

@@ -1,8 +1,6 @@
 import { useState } from "react";
-import { useWorkingProject } from "~/api/access";
+import { useOwnItems } from "~/api/access";
 import type { ImageFormat } from "~/api/generated/schema";
-import { projectOf } from "~/api/project";
-import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { track } from "~/components/track";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
@@ -34,14 +32,10 @@ export function ImageUploadForm({ dropped }: { dropped?: File }) {
     values: { name, kind, format },
     bind,
   } = useForm({ name: toObjectName(file?.name ?? ""), ...suggestImageType(file?.name ?? "") });
-  const project = useWorkingProject();
-  const images = useItems("image_list").filter((image) => projectOf(image) === project);
+  const taken = useOwnItems("image_list").filter(({ phase }) => phase === "ready");
 
   function start() {
     if (!file) return;
-    // The API would report the conflict only after the slow checksum.
-    if (images.some((image) => image.name === name && image.phase === "ready"))
-      throw new Error(`An image named “${name}” already exists.`);
     closeDialog();
     void track(
       `Upload ${name}`,
@@ -65,7 +59,7 @@ export function ImageUploadForm({ dropped }: { dropped?: File }) {
       />
       {file && (
         <>
-          <NameField {...bind("name")} />
+          <NameField taken={taken} {...bind("name")} />
           <FieldRow>
             <SelectField label="Type" choices={IMAGE_KIND_LABELS} {...bind("kind")} />
             {kind === "disk" && (

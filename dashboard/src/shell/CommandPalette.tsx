@@ -29,6 +29,7 @@ import { nameOfAll } from "~/pages/vms/apply-to-all";
 import { useSavedViews } from "~/pages/vms/saved-views";
 import { actionLabels, useVmActions } from "~/pages/vms/vm-actions";
 import { closeDialog, Modal } from "~/ui/Dialog";
+import { mayLeavePage } from "~/ui/input-guard";
 import { EmptyLine } from "~/ui/placeholders";
 import { useStore } from "~/ui/store";
 import { ACCOUNT_ACTIONS } from "./account-actions";
@@ -52,6 +53,8 @@ const KIND_ICONS = {
   pool: DatabaseIcon,
 };
 
+const visit = (href: string) => mayLeavePage() && navigate(href);
+
 const allCommands = (destinations: Destination[]): Command[] => [
   { ...createVmAction, words: ["New virtual machine"] },
   { ...importOvaAction, words: ["Deploy OVF template"] },
@@ -60,7 +63,7 @@ const allCommands = (destinations: Destination[]): Command[] => [
     icon,
     detail: key && <kbd>G {key.toUpperCase()}</kbd>,
     words: OTHER_WORDS[href],
-    run: () => navigate(href),
+    run: () => visit(href),
   })),
   createNetworkAction,
   createVolumeAction,
@@ -152,7 +155,7 @@ function useCommands(search: string): Command[] {
     label: name,
     icon: BookmarkIcon,
     detail: "Saved view",
-    run: () => navigate(href),
+    run: () => visit(href),
   }));
   const commands = [...allCommands(useDestinations()), ...views];
   const available = commands.filter(({ operation }) => !whyNot(operation));
@@ -176,7 +179,7 @@ function useCommands(search: string): Command[] {
         label: item.name,
         icon: KIND_ICONS[kind],
         detail: [humanize(kind), address, note].filter(Boolean).join(", "),
-        run: () => navigate(objectPath(kind, item.id, item.name)),
+        run: () => visit(objectPath(kind, item.id, item.name)),
       };
     });
   });

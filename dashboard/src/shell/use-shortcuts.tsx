@@ -1,6 +1,7 @@
 import { useEffect, useRef } from "react";
 import { navigate } from "wouter/use-browser-location";
 import { currentDialog, openDialog } from "~/ui/Dialog";
+import { mayLeavePage } from "~/ui/input-guard";
 import { CommandPalette } from "./CommandPalette";
 import { useDestinations } from "./navigation";
 
@@ -21,7 +22,7 @@ export function useShortcuts() {
       const page =
         timeStamp < sequenceEnd.current && destinations.find((other) => other.key === key);
       sequenceEnd.current = key === "g" ? timeStamp + SEQUENCE_MS : 0;
-      if (page) return () => navigate(page.href);
+      if (page) return () => mayLeavePage() && navigate(page.href);
       if (key === "/") return () => document.querySelector<HTMLElement>("[type=search]")?.focus();
     }
 

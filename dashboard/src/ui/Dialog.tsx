@@ -1,6 +1,7 @@
 import * as Ariakit from "@ariakit/react";
 import { Fragment, type ReactElement, type ReactNode } from "react";
 import { Button } from "./Button";
+import { useInputGuard } from "./input-guard";
 import { createStore, useStore } from "./store";
 
 const current = createStore<{ key: number; element: ReactElement } | undefined>(undefined);
@@ -34,12 +35,22 @@ export interface DialogProps {
   wide?: boolean;
   /** Fills the height of the window, at its right edge. */
   sheet?: boolean;
+  /** Whether closing loses input. By default, it does once any field has changed. */
+  edited?: boolean;
   children?: ReactNode;
 }
 
-export function Dialog({ title, description, wide, sheet, children }: DialogProps) {
+export function Dialog({ title, description, wide, sheet, edited, children }: DialogProps) {
+  const { onChange, mayDiscard } = useInputGuard(edited);
   return (
-    <Modal className="dialog" data-wide={wide} data-sheet={sheet} hideOnInteractOutside={false}>
+    <Modal
+      className="dialog"
+      data-wide={wide}
+      data-sheet={sheet}
+      hideOnInteractOutside={false}
+      onChange={onChange}
+      onClose={(event) => (mayDiscard() ? closeDialog() : event.preventDefault())}
+    >
       <div className="dialog-header">
         <Ariakit.DialogHeading>{title}</Ariakit.DialogHeading>
         {description && <Ariakit.DialogDescription>{description}</Ariakit.DialogDescription>}
@@ -52,7 +63,7 @@ export function Dialog({ title, description, wide, sheet, children }: DialogProp
 /** A dialog without a form. */
 export function InfoDialog({ children, actions, ...props }: DialogProps & { actions?: ReactNode }) {
   return (
-    <Dialog {...props}>
+    <Dialog edited={false} {...props}>
       <div className="dialog-body">{children}</div>
       <div className="form-footer">
         <Button onClick={closeDialog}>Close</Button>

@@ -132,9 +132,9 @@ test("snapshots form a tree that can be reverted and cloned", async ({ page, ui,
 });
 
 test("a rejected wizard keeps its answers and leaves no volume", async ({ page, ui, api }) => {
-  await api.createVm("taken");
   await page.goto("/create-vm");
   await ui.step("General", { Name: "taken" });
+  await api.createVm("taken");
   await ui.step("Boot source", { "No media": true });
   await ui.step("Compute", { vCPUs: "5" });
   await ui.step("Disk and network", { "Disk size (GiB)": "0.125" });

@@ -88,6 +88,7 @@ function Sheet({ vm, first }: { vm: Vm; first?: Section }) {
   return (
     <FormDialog
       sheet
+      edited={!unchanged}
       title={title}
       summary={summarize(timings)}
       whyNot={

@@ -1,5 +1,5 @@
 import { useEffect, useRef, useState } from "react";
-import { useSpansProjects, useUsableItems, useWorkingProject } from "~/api/access";
+import { useOwnItems, useSpansProjects, useUsableItems, useWorkingProject } from "~/api/access";
 import { useItems, useNames } from "~/api/queries";
 import { minimumVolumeSize } from "~/api/volumes";
 import { EncryptField } from "~/components/EncryptField";
@@ -44,9 +44,10 @@ const SOURCES: Choice<BootSource>[] = [
 ];
 
 export function GeneralStep({ values, bind }: FormState<Draft>) {
+  const taken = useOwnItems("vm_list");
   return (
     <>
-      <NameField placeholder="web-01" {...bind("name")} />
+      <NameField placeholder="web-01" taken={taken} {...bind("name")} />
       <SelectField
         label="Guest OS"
         hint="Selects virtual hardware for which the guest has drivers."

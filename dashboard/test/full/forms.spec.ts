@@ -1,0 +1,50 @@
+// What all forms share: they keep input, place errors, and say what they saved.
+
+import type { Page } from "@playwright/test";
+import { expect, test } from "../support/fixtures";
+
+/** Does something that must ask about unsaved input, and answers. */
+async function answer(page: Page, reply: "accept" | "dismiss", act: () => Promise<unknown>) {
+  const asked = page.waitForEvent("dialog").then((question) => question[reply]());
+  await Promise.all([asked, act()]);
+}
+
+test("Escape asks before it discards input", async ({ page, ui, api }) => {
+  await api.createVm("guarded");
+  const escape = () => page.keyboard.press("Escape");
+  await page.goto("/vms/guarded");
+  await ui.editSettings();
+  await expect(ui.dialog).toBeVisible();
+  await escape();
+  await expect(ui.dialog).toBeHidden();
+
+  await ui.editSettings();
+  await ui.fill({ Notes: "typed" });
+  await answer(page, "dismiss", escape);
+  await expect(ui.dialog.getByLabel("Notes")).toHaveValue("typed");
+  await answer(page, "accept", escape);
+  await expect(ui.dialog).toBeHidden();
+});
+
+test("the wizard asks before Back or a link discards input", async ({ page, ui }) => {
+  const back = () => page.evaluate(() => history.back());
+  await page.goto("/vms");
+  await ui.button("Create VM").click();
+  await ui.step("General", { Name: "unfinished" });
+  await answer(page, "dismiss", back);
+  await answer(page, "dismiss", () => ui.link("Hosts").click());
+  await expect(page).toHaveURL(/create-vm$/);
+  await ui.button("Back").click();
+  await expect(page.getByLabel("Name")).toHaveValue("unfinished");
+  await answer(page, "accept", back);
+  await expect(ui.heading("Virtual machines")).toBeVisible();
+});
+
+test("the wizard reports a taken name at its first step", async ({ page, ui, api }) => {
+  await api.createVm("used");
+  await page.goto("/vms");
+  await expect(ui.row("used")).toBeVisible();
+  await ui.button("Create VM").click();
+  await ui.step("General", { Name: "Used" });
+  await expect(page.getByLabel("Name")).toHaveAccessibleDescription(/already in use/);
+});
