@@ -1,7 +1,7 @@
 import type { ReactNode } from "react";
 import { describeError } from "~/api/errors";
 import type { Condition } from "~/api/generated/schema";
-import { sentence } from "~/format/text";
+import { sentence, withQuotes } from "~/format/text";
 import { Notice } from "~/ui/Notice";
 import { type Problem, RemedyButton } from "./RemedyButton";
 
@@ -35,7 +35,7 @@ export function WarningList({ title, items }: { title: string; items: string[] }
     <Notice tone="warning" title={title}>
       <ul className="bullets">
         {items.map((item, index) => (
-          <li key={index}>{item}</li>
+          <li key={index}>{withQuotes(item)}</li>
         ))}
       </ul>
     </Notice>

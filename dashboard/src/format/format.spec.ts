@@ -32,6 +32,22 @@ test("API text becomes readable", () => {
   expect([taskLabel("vm_nic_add"), taskLabel("vm_start")]).toEqual(["Add NIC", "Start VM"]);
 });
 
+test("API text loses its field paths, flags, routes and needless commands", () => {
+  for (const [text, shown] of Object.entries({
+    "`size_bytes` must be 1 to 70368744177664, not 0": "Size must be 1 B to 64 TiB, not 0 B.",
+    "`options.mtu` must be 1280 to 9000, not 5": "MTU: must be 1280 to 9000, not 5.",
+    "choose another address, or omit `mac`": "Choose another address, or leave “MAC” empty.",
+    "a run includes it only if `--vm` names it":
+      "A run includes it only if the VM selection names it.",
+    "wait, or use `--force`": "Wait, or use the option “Force”.",
+    "add the disks to that pool with `lqx pool add-disk`": "Add the disks to that pool.",
+    "restore power; `lqx ups list` shows the remaining runtime": "Restore power.",
+    "see /api/v1/openapi.json for the request format": "",
+    "raise the limit with `lqx vm nic limit`": "Raise the limit with “lqx vm nic limit”.",
+  }))
+    expect.soft(sentence(text)).toBe(shown);
+});
+
 test("suggested names are valid and unused", () => {
   expect(toObjectName("_büro [1].iso~")).toBe("büro -1-.iso");
   expect(freeDiskName("web", [{ name: "WEB-disk0" }])).toBe("web-disk1");

@@ -1,4 +1,6 @@
-const ACRONYMS = /\b(vm|nic|pci|iso|ova|nfs|api|lvm|vpn|ip|tpm|ca)\b/g;
+import { inScreenWords } from "./api-wording";
+
+const ACRONYMS = /\b(vm|nic|pci|iso|ova|nfs|api|lvm|vpn|ip|tpm|ca|mac|mtu|vlan)\b/g;
 
 const capitalize = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
 
@@ -9,7 +11,7 @@ export const withQuotes = (text: string) => text.replace(/`([^`]*)`/g, "“$1”
 export function sentence(message: string) {
   // An action is named as in the role editor.
   const named = message.replace(/`(\w+)`(?= action)/, (_, name: string) => `“${humanize(name)}”`);
-  const text = withQuotes(capitalize(named));
+  const text = withQuotes(capitalize(inScreenWords(named, humanize)));
   return /(^|[.!?])$/.test(text) ? text : `${text}.`;
 }
 

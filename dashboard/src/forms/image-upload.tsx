@@ -48,7 +48,7 @@ export function ImageUploadForm({ dropped }: { dropped?: File }) {
       title="Upload image"
       description="You can keep using the dashboard during the upload."
       submit="Upload"
-      whyNot={file ? undefined : "Choose a file first."}
+      whyNot={file?.size ? undefined : file ? "The file is empty." : "Choose a file first."}
       onSubmit={start}
     >
       <DropZone

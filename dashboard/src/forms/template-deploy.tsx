@@ -8,6 +8,7 @@ import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { HostField, NetworkField } from "~/components/object-fields";
 import { track } from "~/components/track";
+import { withQuotes } from "~/format/text";
 import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
@@ -70,7 +71,7 @@ export function TemplateDeployForm({ template }: { template: Template }) {
     navigate(paths.search(paths.vms, name));
     const ready = Promise.all(vms.map((made) => finish(made, values.start)));
     const warning = vms[0]?.warnings[0];
-    void track(warning ? `${title} (${warning})` : title, whilePageIsOpen(ready));
+    void track(warning ? `${title} (${withQuotes(warning)})` : title, whilePageIsOpen(ready));
   }
 
   return (

@@ -36,6 +36,7 @@ export function uploadImage(file: File, spec: ImageSpec) {
 }
 
 async function transfer(file: File, spec: ImageSpec, report: Report, signal: AbortSignal) {
+  if (file.size === 0) throw new Error("The file is empty.");
   const sha256 = await hashFile(file, (fraction) => report("Computing checksum", fraction), signal);
   const { id: image } = await findOrCreate({ ...spec, sha256, size_bytes: file.size });
   try {

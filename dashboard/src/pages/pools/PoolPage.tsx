@@ -83,7 +83,8 @@ function PoolDetails({ pool }: { pool: Pool }) {
           Namespace: ceph?.namespace,
           "Volume encryption": pool.encryption_required && "Required",
           "Lock revocation": "nfs" in kind && enabledLabel(pool.lock_revocation?.enabled),
-          "Revocation problem": pool.lock_revocation?.problem,
+          "Revocation problem":
+            pool.lock_revocation?.problem && sentence(pool.lock_revocation.problem),
           "Traffic encryption": ceph && enabledLabel(ceph.encrypt),
           "Memory per disk": replicated?.disk_memory_mib && formatMib(replicated.disk_memory_mib),
           "Rebuild delay":

@@ -9,6 +9,7 @@ import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { PoolField } from "~/components/PoolField";
 import { type Action, ActionButton } from "~/components/actions";
+import { sentence } from "~/format/text";
 import { BatchSummary, BulkBackupForm } from "~/forms/vm-bulk";
 import { PowerDialog } from "~/forms/vm-power";
 import { Checkbox } from "~/ui/choice-fields";
@@ -122,7 +123,7 @@ function HaForm({ vms }: { vms: Vm[] }) {
       if (!(await api("volume_get", { volume })).pool)
         await finishTasks(api("volume_move", { volume, body: { pool } }));
     const { unprotected } = await api("vm_get", { vm });
-    if (unprotected) throw new Error(`Still no HA: ${unprotected}`);
+    if (unprotected) throw new Error(`Still no HA: ${sentence(unprotected)}`);
   }
   return (
     <FormDialog

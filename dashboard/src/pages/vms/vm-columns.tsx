@@ -10,7 +10,7 @@ import { controlColumn, linkColumn, phaseColumn, textColumn } from "~/components
 import { projectColumn } from "~/components/ownership";
 import type { CsvValue } from "~/format/csv";
 import { OS_LABELS } from "~/format/labels";
-import { humanize } from "~/format/text";
+import { humanize, sentence } from "~/format/text";
 import { formatUptime } from "~/format/time";
 import { formatBytes, MIB, possibleCpu } from "~/format/units";
 import { paths } from "~/paths";
@@ -41,13 +41,17 @@ const statusColumn: VmColumn = {
   sortKey: knownPhase,
   value: (vm) => knownPhase(vm) + (statusNote(vm) && ` (${statusNote(vm).toLowerCase()})`),
   cell: (vm) => (
-    <span className="row" title={vm.condition?.cause}>
+    <span className="row" title={sentence(vm.condition?.cause ?? "")}>
       <span>
         <PhaseStatus phase={vmPhase(vm)} />
         {statusNote(vm) && <small className="status-note">{statusNote(vm)}</small>}
       </span>
       {vm.condition && (
-        <TriangleAlertIcon data-tone="warning" role="img" aria-label={vm.condition.cause} />
+        <TriangleAlertIcon
+          data-tone="warning"
+          role="img"
+          aria-label={sentence(vm.condition.cause)}
+        />
       )}
     </span>
   ),

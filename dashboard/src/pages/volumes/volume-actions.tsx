@@ -9,6 +9,7 @@ import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
 import { PoolField } from "~/components/PoolField";
 import { track } from "~/components/track";
+import { withQuotes } from "~/format/text";
 import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
 import { renameAction } from "~/forms/rename";
@@ -70,7 +71,7 @@ const acceptAction = (volume: Volume) =>
     name: volume.name,
     icon: CheckIcon,
     operation: "volume_update",
-    description: `Uses the volume as it is, although ${volume.condition?.cause}.`,
+    description: `Uses the volume as it is, although ${withQuotes(volume.condition?.cause ?? "")}.`,
     losses: ["Any data that this copy lacks"],
     typedName: volume.name,
     onSubmit: () => api("volume_update", { volume: volume.id, body: { accept_incomplete: true } }),
