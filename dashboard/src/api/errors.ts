@@ -7,9 +7,12 @@ export class RequestError extends Error {
   readonly hint: string;
   readonly remedy?: Remedy | null;
   readonly task?: Task;
+  /** The message in the API's own words. */
+  readonly original: string;
 
   constructor(error: ApiError, task?: Task) {
     super(sentence(error.message));
+    this.original = error.message;
     this.code = error.code;
     this.hint = sentence(error.remedy?.text ?? error.hint);
     this.remedy = error.remedy;

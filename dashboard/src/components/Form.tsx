@@ -1,6 +1,9 @@
 import { useMutation } from "@tanstack/react-query";
-import type { ReactNode } from "react";
+import { type ReactNode, useRef, useState } from "react";
+import { PartlySaved } from "~/api/steps";
 import { Button } from "~/ui/Button";
+import { Refusal } from "~/ui/Field";
+import { placeError } from "./field-errors";
 import { ErrorNotice } from "./notices";
 
 /** A second way to submit a form. */
@@ -33,19 +36,40 @@ export function Form({
   onSubmit,
   children,
 }: FormProps) {
-  const { mutate, isPending, error } = useMutation({
+  const form = useRef<HTMLFormElement>(null);
+  const [refusal, setRefusal] = useState<{ id: string; text: string }>();
+  const { mutate, isPending, error, reset } = useMutation({
     mutationFn: async (send: () => unknown) => send(),
+    onMutate: () => setRefusal(undefined),
+    onError(error) {
+      const controls = form.current?.querySelectorAll<HTMLInputElement>(".field > [id]:enabled");
+      const placed = placeError(error instanceof PartlySaved ? error.cause : error, [
+        ...(controls ?? []),
+      ]);
+      if (!placed) return;
+      setRefusal({ id: placed.control.id, text: placed.text });
+      placed.control.closest("details")?.setAttribute("open", "");
+      placed.control.focus();
+    },
   });
   return (
     <form
+      ref={form}
       className={className}
+      onChange={({ target }) => {
+        if ((target as Element).id !== refusal?.id) return;
+        setRefusal(undefined);
+        if (!(error instanceof PartlySaved)) reset();
+      }}
       onSubmit={(event) => {
         event.preventDefault();
         if (!isPending && !whyNot) mutate(onSubmit);
       }}
     >
-      <div className="form-body">{children}</div>
-      <ErrorNotice error={error} />
+      <div className="form-body">
+        <Refusal value={refusal}>{children}</Refusal>
+      </div>
+      <ErrorNotice error={refusal && !(error instanceof PartlySaved) ? null : error} />
       <div className="form-footer">
         {secondary}
         {alternative && (

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Host } from "~/api/generated/schema";
+import { saveInSteps } from "~/api/steps";
 import { FormDialog } from "~/components/FormDialog";
 import { NameField } from "~/forms/checked-fields";
 import { useForm } from "~/ui/use-form";
@@ -10,11 +11,13 @@ export function HostEditForm({ host }: { host: Host }) {
     bind,
   } = useForm({ name: host.name, zone: host.zone ?? "" });
 
-  async function save() {
-    if (name) await api("host_rename", { host: host.id, body: { name } });
-    if (zone !== undefined)
-      await api("host_zone_set", { host: host.id, body: { zone: zone || null } });
-  }
+  const save = () =>
+    saveInSteps({
+      name: !!name && (() => api("host_rename", { host: host.id, body: { name } })),
+      zone:
+        zone !== undefined &&
+        (() => api("host_zone_set", { host: host.id, body: { zone: zone || null } })),
+    });
 
   return (
     <FormDialog title={`Edit ${host.name}`} onSubmit={save}>

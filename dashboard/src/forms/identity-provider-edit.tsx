@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { IdentityProvider, LdapSettings, OidcSettings } from "~/api/generated/schema";
+import { PartlySaved } from "~/api/steps";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
 import { NameField } from "~/forms/checked-fields";
@@ -78,7 +79,12 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
       : await api("identity_provider_create", { body });
     const { skip_user_info } = values;
     if (isOidc && skip_user_info !== !!stored.skip_user_info) {
-      await api("identity_provider_options_set", { provider: stored.id, body: { skip_user_info } });
+      await api("identity_provider_options_set", {
+        provider: stored.id,
+        body: { skip_user_info },
+      }).catch((error: unknown) => {
+        throw new PartlySaved([`provider ${stored.name}`], ["Skip UserInfo"], error);
+      });
     }
   }
 

@@ -1,6 +1,7 @@
 import { api } from "~/api/client";
 import type { Site, SiteCreate, SiteUpdate } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
+import { saveInSteps } from "~/api/steps";
 import { FormDialog } from "~/components/FormDialog";
 import { BackupTargetField, HostField } from "~/components/object-fields";
 import { CopyField } from "~/ui/CopyField";
@@ -45,7 +46,6 @@ export function SitePairForm() {
   };
 
   async function pair() {
-    if (own.values.name) await api("cluster_name_set", { body: own.values });
     const { code } = await api("site_create", { body });
     if (!code) return;
     openDialog(
@@ -65,7 +65,13 @@ export function SitePairForm() {
       title="Pair site"
       description="Create a pairing code at one cluster, and enter it at the other."
       submit={body.code ? "Pair" : "Create pairing code"}
-      onSubmit={pair}
+      onSubmit={() =>
+        saveInSteps({
+          "name of this site":
+            !!own.values.name && (() => api("cluster_name_set", { body: own.values })),
+          pairing: pair,
+        })
+      }
     >
       {!cluster?.name && <NameField label="Name of this site" optional {...own.bind("name")} />}
       <NameField label="Name of the other site" {...bind("name")} />

@@ -1,10 +1,13 @@
-import { type ReactNode, useId } from "react";
+import { createContext, type ReactNode, useContext, useId } from "react";
 
 export interface FieldProps {
   label: string;
   hint?: ReactNode;
   optional?: boolean;
 }
+
+/** Why the form's last submission was refused, and the ID of the control that is to blame. */
+export const Refusal = createContext<{ id: string; text: string } | undefined>(undefined);
 
 interface ControlProps {
   id: string;
@@ -18,10 +21,12 @@ export function Field({
   label,
   hint,
   optional,
-  problem,
+  problem: ownProblem,
   children,
 }: FieldProps & { problem?: string; children: (control: ControlProps) => ReactNode }) {
   const id = useId();
+  const refusal = useContext(Refusal);
+  const problem = ownProblem ?? (refusal?.id === id ? refusal.text : undefined);
   const hintId = problem || hint ? `${id}-hint` : undefined;
   return (
     <div className="field">

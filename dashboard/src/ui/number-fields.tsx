@@ -14,13 +14,18 @@ interface NumberProps extends FieldProps {
 export function OptionalNumberField({
   value,
   onChange,
+  name,
   scale = 1,
   min = 1,
   max,
   placeholder,
   disabled,
   ...field
-}: NumberProps & { value?: number | null; onChange: (value: number | null) => void }) {
+}: NumberProps & {
+  name?: string;
+  value?: number | null;
+  onChange: (value: number | null) => void;
+}) {
   // Keeps unfinished input such as "0." from being rounded while the user types.
   const [draft, setDraft] = useState<string>();
   return (
@@ -28,6 +33,8 @@ export function OptionalNumberField({
       {(control) => (
         <input
           {...control}
+          name={name}
+          data-scale={scale}
           type="number"
           step={scale === 1 ? 1 : "any"}
           min={min / scale}

@@ -3,6 +3,8 @@ import { useState } from "react";
 export interface Binding<T> {
   value: T;
   onChange: (value: T) => void;
+  /** The value's key. A field shows the API's errors about a request field with this key. */
+  name?: string;
 }
 
 export interface FormState<Values> {
@@ -25,6 +27,7 @@ export function useForm<Values extends object>(
     changes,
     set: (next) => setChanges((previous) => ({ ...previous, ...next })),
     bind: (key) => ({
+      name: String(key),
       value: values[key],
       onChange: (value) => setChanges((previous) => ({ ...previous, [key]: value })),
     }),
@@ -33,8 +36,9 @@ export function useForm<Values extends object>(
 
 /** Adapts an optional API value to a field in which an empty string means none. */
 export function orEmpty<T extends string>({
+  name,
   value,
   onChange,
 }: Binding<T | null | undefined>): Binding<T | ""> {
-  return { value: value ?? "", onChange: (next) => onChange(next || undefined) };
+  return { name, value: value ?? "", onChange: (next) => onChange(next || undefined) };
 }

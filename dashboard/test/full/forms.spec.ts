@@ -48,3 +48,29 @@ test("the wizard reports a taken name at its first step", async ({ page, ui, api
   await ui.step("General", { Name: "Used" });
   await expect(page.getByLabel("Name")).toHaveAccessibleDescription(/already in use/);
 });
+
+test("a refused setting is marked at its field, and saves nothing", async ({ page, ui, api }) => {
+  await page.goto("/settings");
+  await ui.button("Edit", ui.card("Cluster")).click();
+  await ui.fill({ Name: "halfway", "Virtual IP address": "not-an-ip" });
+  await ui.button("Save", ui.dialog).click();
+  const address = ui.dialog.getByLabel("Virtual IP address");
+  await expect(address).toHaveAccessibleDescription(/^Invalid IPv4 address/);
+  await expect(address).toBeFocused();
+  await ui.expectAccessible();
+  expect((await api.call("cluster_name_get")).name).not.toBe("halfway");
+  await address.fill("");
+  await expect(ui.dialog.getByRole("alert")).toBeHidden();
+});
+
+test("a save that fails halfway says what it saved", async ({ page, ui, api }) => {
+  await page.route("**/placement", (route) =>
+    route.request().method() === "PUT" ? route.fulfill({ status: 500 }) : route.fallback(),
+  );
+  await page.goto("/settings");
+  await ui.button("Edit", ui.card("Cluster")).click();
+  await ui.fill({ Name: "partial", Placement: "Fill one host at a time" });
+  await ui.button("Save", ui.dialog).click();
+  await expect(ui.dialog.getByRole("alert")).toContainText("Saved: name. Not saved: placement.");
+  await api.call("cluster_name_set", { body: { name: null } });
+});

@@ -69,6 +69,7 @@ export function useSetting<T>(props: Props<T>, format: (value: T) => string) {
     note = <ChangeNote timing="now">Discards the change to {show(history.stored)}</ChangeNote>;
   const hint = whyNot ?? props.hint;
   return {
+    name: setting,
     value,
     onChange,
     label: props.label ?? description?.label ?? "",

@@ -1,10 +1,12 @@
 import { useQuery } from "@tanstack/react-query";
 import { api } from "~/api/client";
 import type { Placement } from "~/api/generated/schema";
+import { saveInSteps } from "~/api/steps";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { sentence } from "~/format/text";
+import { NameField } from "~/forms/checked-fields";
 import { Card, Properties } from "~/ui/Card";
 import { Notice } from "~/ui/Notice";
 import { SelectField } from "~/ui/choice-fields";
@@ -65,17 +67,20 @@ export function ClusterCard() {
 function ClusterForm({ settings }: { settings: Awaited<ReturnType<typeof loadSettings>> }) {
   const { changes, bind } = useForm(settings);
 
-  async function save() {
-    const { placement, hosts, address, name } = changes;
-    if (name !== undefined) await api("cluster_name_set", { body: { name: name || null } });
-    if (placement) await api("placement_set", { body: { placement } });
-    if (hosts !== undefined) await api("reserve_set", { body: { hosts } });
-    if (address !== undefined) await api("address_set", { body: { address: address || null } });
-  }
+  const { placement, hosts, address, name } = changes;
+  const save = () =>
+    saveInSteps({
+      "virtual IP address":
+        address !== undefined && (() => api("address_set", { body: { address: address || null } })),
+      "host failures to tolerate":
+        hosts !== undefined && (() => api("reserve_set", { body: { hosts } })),
+      name: name !== undefined && (() => api("cluster_name_set", { body: { name: name || null } })),
+      placement: !!placement && (() => api("placement_set", { body: { placement } })),
+    });
 
   return (
     <FormDialog title="Edit cluster settings" onSubmit={save}>
-      <TextField label="Name" optional hint="Shown in the sidebar." {...bind("name")} />
+      <NameField optional hint="Shown in the sidebar." {...bind("name")} />
       <SelectField
         label="Placement"
         hint="Existing VMs are not moved."
