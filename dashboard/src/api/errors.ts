@@ -11,10 +11,19 @@ export class RequestError extends Error {
   readonly original: string;
 
   constructor(error: ApiError, task?: Task) {
-    super(sentence(error.message));
+    const isConflict = error.code === "revision_conflict";
+    super(
+      sentence(
+        isConflict
+          ? error.message.replace(/ and is now at revision \d+/, " in the meantime")
+          : error.message,
+      ),
+    );
     this.original = error.message;
     this.code = error.code;
-    this.hint = sentence(error.remedy?.text ?? error.hint);
+    this.hint = isConflict
+      ? "Nothing was saved. Open it again to see its current settings."
+      : sentence(error.remedy?.text ?? error.hint);
     this.remedy = error.remedy;
     this.task = task;
   }

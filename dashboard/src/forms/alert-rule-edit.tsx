@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { AlertMetric, AlertRule, AlertThreshold } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { useClusterChoices } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
@@ -48,14 +49,14 @@ export function RuleForm({ rule }: { rule?: AlertRule }) {
   const body = {
     metric,
     seconds,
-    revision: rule?.revision,
     levels: { warning, critical },
     selection: all ? { all } : { tags: splitList(values.tags), projects, vms },
   };
+  const merged = useMerge(body, rule, ({ name }) => api("alert_rule_get", { rule: name }));
   return (
     <FormDialog
       title={rule ? `Edit rule ${rule.name}` : "Create rule"}
-      onSubmit={() => api("alert_rule_set", { rule: name, body })}
+      onSubmit={async () => api("alert_rule_set", { rule: name, body: await merged() })}
     >
       {!rule && <NameField taken={others} {...bind("name")} />}
       <SelectField label="Measurement" choices={METRICS} {...bind("metric")} />
@@ -94,11 +95,16 @@ export function ThresholdForm({ kind, unit, levels, defaults }: AlertThreshold) 
         {...bind(key)}
       />
     );
+  const merged = useMerge(
+    values,
+    levels,
+    async () => (await api("alert_threshold_list")).items.find((it) => it.kind === kind)?.levels,
+  );
   return (
     <FormDialog
       title={`Edit threshold: ${humanize(kind)}`}
       description="Empty a field to restore its default."
-      onSubmit={() => api("alert_threshold_set", { kind, body: values })}
+      onSubmit={async () => api("alert_threshold_set", { kind, body: await merged() })}
     >
       <FieldRow>
         {field("Warning", "warning")}

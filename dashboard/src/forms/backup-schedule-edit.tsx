@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { BackupSchedule, BackupScheduleSpec } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { timeZoneChoices } from "~/components/TimeZoneField";
@@ -54,15 +55,16 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     retention: retention.value,
   };
 
+  const merged = useMerge(body, schedule, ({ id }) => api("backup_schedule_get", { schedule: id }));
   return (
     <FormDialog
       wide
       title={schedule ? `Edit ${schedule.name}` : "Create schedule"}
       submit={schedule ? "Save" : "Create"}
       whyNot={timing.whyNot}
-      onSubmit={() =>
+      onSubmit={async () =>
         schedule
-          ? api("backup_schedule_update", { schedule: schedule.id, body })
+          ? api("backup_schedule_update", { schedule: schedule.id, body: await merged() })
           : api("backup_schedule_create", { body })
       }
     >

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Group, GroupSpec } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { NameField } from "~/forms/checked-fields";
@@ -17,13 +18,16 @@ export function GroupForm({ group }: { group?: Group }) {
   });
   // Only a line break separates entries, because LDAP names contain commas and spaces.
   const lines = values.external.split("\n").map((line) => line.trim());
-  const body: GroupSpec = { ...values, external: lines.filter(Boolean), revision: group?.revision };
+  const body: GroupSpec = { ...values, external: lines.filter(Boolean) };
+  const merged = useMerge(body, group, ({ id }) => api("group_get", { group: id }));
   return (
     <FormDialog
       title={group ? `Edit ${group.name}` : "Create group"}
       submit={group ? "Save" : "Create"}
-      onSubmit={() =>
-        group ? api("group_update", { group: group.id, body }) : api("group_create", { body })
+      onSubmit={async () =>
+        group
+          ? api("group_update", { group: group.id, body: await merged() })
+          : api("group_create", { body })
       }
     >
       <NameField {...bind("name")} />

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Host, HostBoot } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import { Checkbox } from "~/ui/choice-fields";
 import { ListField } from "~/ui/text-fields";
@@ -8,10 +9,15 @@ import { useForm } from "~/ui/use-form";
 export function KernelSettingsForm({ host, boot }: { host: Host; boot: HostBoot }) {
   const { values, bind } = useForm({ settings: boot.kernel_settings });
   const body = { settings: values.settings ?? [] };
+  const merged = useMerge(body, { settings: boot.kernel_settings }, async () => ({
+    settings: (await api("host_boot_get", { host: host.id })).kernel_settings ?? [],
+  }));
   return (
     <FormDialog
       title={`Edit kernel settings of ${host.name}`}
-      onSubmit={() => api("host_kernel_settings_set", { host: host.id, body })}
+      onSubmit={async () =>
+        api("host_kernel_settings_set", { host: host.id, body: await merged() })
+      }
     >
       <ListField
         label="Kernel settings"

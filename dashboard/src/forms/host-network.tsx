@@ -6,6 +6,7 @@ import type {
   NicStatus,
   Uplink,
 } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import { MtuField, VlanField } from "~/components/network-fields";
 import { BOND_LABELS } from "~/format/labels";
@@ -25,13 +26,16 @@ export function HostNetworkForm({ host, settings, nics }: HostNetworkFormProps) 
   const form = useForm(settings);
   const { uplinks = [], interfaces = [] } = form.values;
   const nicNames = nics.map(({ name }) => name).join(", ");
+  const merged = useMerge({ settings: form.values }, { settings }, () =>
+    api("host_network_get", { host: host.id }),
+  );
   return (
     <FormDialog
       wide
       title={`Edit networking of ${host.name}`}
       description="The host reverts the change unless you keep it within two minutes. If its address changes, confirm from the new address or from another host."
       submit="Apply"
-      onSubmit={() => api("host_network_set", { host: host.id, body: { settings: form.values } })}
+      onSubmit={async () => api("host_network_set", { host: host.id, body: await merged() })}
     >
       <h2>Management interface</h2>
       <ManagementFields {...form} />

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { IdentityProvider, LdapSettings, OidcSettings } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { PartlySaved } from "~/api/steps";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
@@ -35,7 +36,7 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
   const saved = provider?.settings;
   const savedOidc = saved && "oidc" in saved ? saved.oidc : undefined;
   const savedLdap = saved && "ldap" in saved ? saved.ldap : undefined;
-  const { values, bind } = useForm({
+  const { values, changes, bind } = useForm({
     name: provider?.name ?? "",
     type: (savedLdap ? "ldap" : "oidc") as keyof typeof TYPES,
     secret: "",
@@ -58,27 +59,31 @@ export function IdentityProviderForm({ provider }: { provider?: IdentityProvider
   const isOidc = values.type === "oidc";
   const hasDeviceClient = isOidc && !!oidc.values.device_client_id;
 
+  const { base, filter, name_attribute, ...directory } = ldap.values;
+  const group_search = base ? { base, filter, name_attribute } : undefined;
+  const isAnonymous = !isOidc && !directory.bind_dn;
+  const body = {
+    name: values.name,
+    settings: isOidc
+      ? { oidc: { ...oidc.values, required_claims: parseClaims(values.claims) } }
+      : { ldap: { ...directory, group_search } },
+    // An omitted secret is kept, and an empty secret is removed.
+    secret: values.secret || (isAnonymous ? "" : undefined),
+    device_secret: (hasDeviceClient && values.device_secret) || undefined,
+    ca_certificate: values.ca_certificate || undefined,
+    max_token_days: values.max_token_days,
+    disabled: values.disabled,
+  };
+  const merged = useMerge(body, provider, ({ id }) =>
+    api("identity_provider_get", { provider: id }),
+  );
+
   async function save() {
-    const { base, filter, name_attribute, ...directory } = ldap.values;
-    const group_search = base ? { base, filter, name_attribute } : undefined;
-    const isAnonymous = !isOidc && !directory.bind_dn;
-    const body = {
-      name: values.name,
-      settings: isOidc
-        ? { oidc: { ...oidc.values, required_claims: parseClaims(values.claims) } }
-        : { ldap: { ...directory, group_search } },
-      // An omitted secret is kept, and an empty secret is removed.
-      secret: values.secret || (isAnonymous ? "" : undefined),
-      device_secret: (hasDeviceClient && values.device_secret) || undefined,
-      ca_certificate: values.ca_certificate || undefined,
-      max_token_days: values.max_token_days,
-      disabled: values.disabled,
-    };
     const stored = provider
-      ? await api("identity_provider_update", { provider: provider.id, body })
+      ? await api("identity_provider_update", { provider: provider.id, body: await merged() })
       : await api("identity_provider_create", { body });
-    const { skip_user_info } = values;
-    if (isOidc && skip_user_info !== !!stored.skip_user_info) {
+    const { skip_user_info } = changes;
+    if (isOidc && skip_user_info !== undefined && skip_user_info !== !!stored.skip_user_info) {
       await api("identity_provider_options_set", {
         provider: stored.id,
         body: { skip_user_info },

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { ImportPlan } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useApi } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
@@ -24,12 +25,12 @@ export function ImportMappingsForm({ plan }: { plan: ImportPlan }) {
   const { values, bind } = useForm({ mappings: plan.mappings });
   const query = useApi("import_source_vm_list", { source: plan.source });
   const ids = new Set(plan.vms.map(({ source_id }) => source_id));
-  const body = { ...values, revision: plan.revision };
+  const merged = useMerge(values, plan, ({ id }) => api("import_plan_get", { plan: id }));
   return (
     <FormDialog
       title={`Mappings of ${plan.name}`}
       description="Changes apply to the VMs that have not been created yet."
-      onSubmit={() => api("import_plan_update", { plan: plan.id, body })}
+      onSubmit={async () => api("import_plan_update", { plan: plan.id, body: await merged() })}
     >
       <QueryView query={query}>
         {({ items }) => (

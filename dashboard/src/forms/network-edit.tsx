@@ -2,6 +2,7 @@ import { PencilIcon } from "lucide-react";
 import { useClusterAction } from "~/api/access";
 import { api } from "~/api/client";
 import type { Network, NetworkUpdate } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
 import { plural } from "~/format/text";
@@ -18,7 +19,7 @@ export const editNetworkAction = (network: Network): Action => ({
 });
 
 function NetworkEditForm({ network }: { network: Network }) {
-  const { id, kind, options, nics, revision } = network;
+  const { id, kind, options, nics } = network;
   const isolated = "isolated" in kind ? kind.isolated : undefined;
   const overlay = !!options?.overlay;
   const physical = useClusterAction("cluster_admin");
@@ -37,6 +38,9 @@ function NetworkEditForm({ network }: { network: Network }) {
   const settings: NetworkUpdate = isolated
     ? { kind: { isolated: { subnet, dhcp } }, options: { mtu, nat, overlay } }
     : { kind: { uplink: { uplink } }, options: { vlan, trunk, mtu } };
+  const merged = useMerge({ name, ...settings }, network, () =>
+    api("network_get", { network: id }),
+  );
 
   return (
     <FormDialog
@@ -45,7 +49,7 @@ function NetworkEditForm({ network }: { network: Network }) {
         nics > 0 &&
         `Changes apply at once to ${plural(nics, "connected adapter")}. A guest learns a new address or MTU when it renews its DHCP lease or restarts.`
       }
-      onSubmit={() => api("network_update", { network: id, body: { revision, name, ...settings } })}
+      onSubmit={async () => api("network_update", { network: id, body: await merged() })}
     >
       <NameField {...own.bind("name")} />
       {(physical || overlay) && <NetworkFields bridged={!isolated} uplinks={uplinks} bind={bind} />}

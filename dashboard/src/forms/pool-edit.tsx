@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Pool, PoolKind } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import { FieldRow } from "~/ui/Field";
 import { Checkbox } from "~/ui/choice-fields";
@@ -58,6 +59,8 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
     return { nfs: { server, export: values.export } };
   }
 
+  const body = { ...own.changes, kind: kind() };
+  const merged = useMerge(body, pool, ({ id }) => api("pool_get", { pool: id }));
   return (
     <FormDialog
       title={`Edit ${pool.name}`}
@@ -67,7 +70,9 @@ export function PoolEditForm({ pool }: { pool: Pool }) {
           : (nfs ?? iscsi ?? undefined) &&
             "The storage must hold the same data. A connected host uses new connection settings after its next reboot."
       }
-      onSubmit={() => api("pool_update", { pool: pool.id, body: { ...own.changes, kind: kind() } })}
+      onSubmit={async () =>
+        api("pool_update", { pool: pool.id, body: body.kind ? await merged() : body })
+      }
     >
       <NameField {...own.bind("name")} />
       {replicated && (

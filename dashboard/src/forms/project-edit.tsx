@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Project, Quota } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { DEFAULT_PROJECT } from "~/api/project";
 import { FormDialog } from "~/components/FormDialog";
 import { NameField } from "~/forms/checked-fields";
@@ -17,14 +18,15 @@ export function ProjectForm({ project }: { project?: Project }) {
   });
   const quota = useForm<Quota>(project?.quota ?? {});
   const body = { ...values, quota: quota.values };
+  const merged = useMerge(body, project, ({ id }) => api("project_get", { project: id }));
   return (
     <FormDialog
       title={project ? `Edit ${project.name}` : "Create project"}
       description="Quotas count stopped VMs too. A quota below the current usage only prevents growth."
       submit={project ? "Save" : "Create"}
-      onSubmit={() =>
+      onSubmit={async () =>
         project
-          ? api("project_update", { project: project.id, body })
+          ? api("project_update", { project: project.id, body: await merged() })
           : api("project_create", { body })
       }
     >

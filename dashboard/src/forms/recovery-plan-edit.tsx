@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { RecoveryPlan, RecoveryPlanSpec, Replica } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { useChoices, useClusterChoices, useReplicas } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
@@ -62,31 +63,30 @@ export function RecoveryPlanForm({ plan }: { plan?: RecoveryPlan }) {
     return finished && uses.length > 1 ? "This address is mapped twice." : undefined;
   }
 
-  function save() {
-    const body: RecoveryPlanSpec = {
-      name: values.name,
-      site: values.site,
-      vms: values.vms,
-      start_order: values.groups
-        .map(({ vms }) => ({ vms: vms.filter(isInPlan) }))
-        .filter(({ vms }) => vms.length > 0),
-      addresses: Object.fromEntries(values.addresses.map((it) => [it.from.trim(), it.to.trim()])),
-      revision: plan?.revision,
-    };
-    for (const { field } of mappings)
-      body[field] = Object.fromEntries(Object.entries(values[field]).filter(([, to]) => to));
-    return plan
-      ? api("recovery_plan_update", { plan: plan.id, body })
-      : api("recovery_plan_create", { body });
-  }
+  const body: RecoveryPlanSpec = {
+    name: values.name,
+    site: values.site,
+    vms: values.vms,
+    start_order: values.groups
+      .map(({ vms }) => ({ vms: vms.filter(isInPlan) }))
+      .filter(({ vms }) => vms.length > 0),
+    addresses: Object.fromEntries(values.addresses.map((it) => [it.from.trim(), it.to.trim()])),
+  };
+  for (const { field } of mappings)
+    body[field] = Object.fromEntries(Object.entries(values[field]).filter(([, to]) => to));
 
+  const merged = useMerge(body, plan, ({ id }) => api("recovery_plan_get", { plan: id }));
   return (
     <FormDialog
       wide
       title={plan ? `Edit ${plan.name}` : "Create recovery plan"}
       submit={plan ? "Save" : "Create"}
       whyNot={whyNotSelected(values.vms)}
-      onSubmit={save}
+      onSubmit={async () =>
+        plan
+          ? api("recovery_plan_update", { plan: plan.id, body: await merged() })
+          : api("recovery_plan_create", { body })
+      }
     >
       <FieldRow>
         <NameField {...bind("name")} />

@@ -1,6 +1,7 @@
 import { useState } from "react";
 import { api } from "~/api/client";
 import type { ResourcePool, Vm } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { ResourcePoolField } from "~/components/object-fields";
@@ -20,7 +21,6 @@ export function ResourcePoolForm({ pool }: { pool?: ResourcePool }) {
     name: pool?.name ?? "",
     parent: pool?.parent,
     project: pool?.project,
-    revision: pool?.revision,
   });
   const cpu = useForm({
     shares: pool?.cpu.shares ?? 4000,
@@ -35,13 +35,14 @@ export function ResourcePoolForm({ pool }: { pool?: ResourcePool }) {
   });
   const body = { ...values, cpu: cpu.values, memory: memory.values };
 
+  const merged = useMerge(body, pool, ({ id }) => api("resource_pool_get", { resource_pool: id }));
   return (
     <FormDialog
       title={pool ? `Edit ${pool.name}` : "Create resource pool"}
       submit={pool ? "Save" : "Create"}
-      onSubmit={() =>
+      onSubmit={async () =>
         pool
-          ? api("resource_pool_update", { resource_pool: pool.id, body })
+          ? api("resource_pool_update", { resource_pool: pool.id, body: await merged() })
           : api("resource_pool_create", { body })
       }
     >

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Action, RoleDefinition, RoleSpec, ScopeKind } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { humanize } from "~/format/text";
@@ -20,13 +21,16 @@ export function RoleForm({ role, actions }: { role?: RoleDefinition; actions?: A
     actions: role?.actions ?? actions ?? ["view"],
   });
   const body = values as RoleSpec;
+  const merged = useMerge(body, role, ({ id }) => api("role_get", { role: id }));
   return (
     <FormDialog
       title={role ? `Edit ${role.name}` : "Create role"}
       description={role && "The change applies to existing grants at once."}
       submit={role ? "Save" : "Create"}
-      onSubmit={() =>
-        role ? api("role_update", { role: role.id, body }) : api("role_create", { body })
+      onSubmit={async () =>
+        role
+          ? api("role_update", { role: role.id, body: await merged() })
+          : api("role_create", { body })
       }
     >
       <NameField {...bind("name")} />

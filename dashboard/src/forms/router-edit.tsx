@@ -1,6 +1,7 @@
 import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { Router } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import { NameField } from "~/forms/checked-fields";
 import { networkType, type NetworkType } from "~/pages/networks/network-types";
@@ -17,17 +18,19 @@ export function RouterForm({ router }: { router?: Router }) {
     name: router?.name ?? "",
     networks: router?.networks ?? [],
     dns_servers: router?.dns_servers,
-    revision: router?.revision,
   });
   const gateway = useForm(router?.gateway ?? { network: "", address: "", next_hop: "" });
   const body = { ...values, gateway: gateway.values.network ? gateway.values : undefined };
 
+  const merged = useMerge(body, router, ({ id }) => api("router_get", { router: id }));
   return (
     <FormDialog
       title={router ? `Edit ${router.name}` : "Create router"}
       submit={router ? "Save" : "Create"}
-      onSubmit={() =>
-        router ? api("router_update", { router: router.id, body }) : api("router_create", { body })
+      onSubmit={async () =>
+        router
+          ? api("router_update", { router: router.id, body: await merged() })
+          : api("router_create", { body })
       }
     >
       <NameField {...bind("name")} />

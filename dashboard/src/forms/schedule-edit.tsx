@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Schedule, ScheduleAction, ScheduleSpec } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { FormDialog } from "~/components/FormDialog";
 import { timeZoneChoices } from "~/components/TimeZoneField";
 import { NameField } from "~/forms/checked-fields";
@@ -46,18 +47,18 @@ export function ScheduleForm({ schedule }: { schedule?: Schedule }) {
     time_zone: time_zone === "UTC" && spec?.time_zone !== "UTC" ? undefined : time_zone,
     ...(snapshots && { retention: retention.value, expire_seconds: expire ?? 0, quiesce }),
     ...(powersOff && { timeout_seconds: timeout ?? 0 }),
-    revision: schedule?.revision,
   };
 
+  const merged = useMerge(body, schedule, ({ id }) => api("schedule_get", { schedule: id }));
   return (
     <FormDialog
       wide
       title={schedule ? `Edit ${schedule.name}` : "Create schedule"}
       submit={schedule ? "Save" : "Create"}
       whyNot={timing.whyNot}
-      onSubmit={() =>
+      onSubmit={async () =>
         schedule
-          ? api("schedule_update", { schedule: schedule.id, body })
+          ? api("schedule_update", { schedule: schedule.id, body: await merged() })
           : api("schedule_create", { body })
       }
     >

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { RuleProtocol, SecurityGroup, SecurityRule } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { PROTOCOL_LABELS } from "~/format/labels";
@@ -16,17 +17,17 @@ export function SecurityGroupForm({ group }: { group?: SecurityGroup }) {
   const { values: body, bind } = useForm({
     name: group?.name ?? "",
     rules: group?.rules ?? [ALLOW_OUTBOUND],
-    revision: group?.revision,
   });
+  const merged = useMerge(body, group, ({ id }) => api("security_group_get", { group: id }));
   return (
     <FormDialog
       wide
       title={group ? `Edit ${group.name}` : "Create security group"}
       description="Traffic that no rule allows is dropped, in both directions. Replies are always allowed."
       submit={group ? "Save" : "Create"}
-      onSubmit={() =>
+      onSubmit={async () =>
         group
-          ? api("security_group_update", { group: group.id, body })
+          ? api("security_group_update", { group: group.id, body: await merged() })
           : api("security_group_create", { body })
       }
     >

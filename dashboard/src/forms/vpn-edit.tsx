@@ -1,6 +1,7 @@
 import { DownloadIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { Vpn, VpnClientCreate, VpnSet } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { downloadBlob } from "~/api/transfer";
 import { FormDialog } from "~/components/FormDialog";
 import { HostField } from "~/components/object-fields";
@@ -20,10 +21,11 @@ export function VpnForm({ network, vpn }: { network: string; vpn?: Vpn | null })
     port: vpn?.port,
     endpoint: vpn?.endpoint,
   });
+  const merged = useMerge(values, vpn, () => api("network_vpn_get", { network }));
   return (
     <FormDialog
       title="Configure VPN"
-      onSubmit={() => api("network_vpn_set", { network, body: values })}
+      onSubmit={async () => api("network_vpn_set", { network, body: await merged() })}
     >
       <SubnetField label="Client subnet" placeholder="10.99.0.0/24" {...bind("subnet")} />
       <FieldRow>

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Host, HostClock, HostOptions } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { POLLED, useApi } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
@@ -51,11 +52,12 @@ function describeClock({ sources }: HostClock) {
 }
 
 function OptionsForm({ host, options }: { host: Host; options: HostOptions }) {
-  const { values, bind } = useForm({ disable_vhost_net: false, ...options });
+  const { values, bind } = useForm({ disable_vhost_net: false, ntp_servers: [], ...options });
+  const merged = useMerge(values, options, () => api("host_options_get", { host: host.id }));
   return (
     <FormDialog
       title={`Edit options of ${host.name}`}
-      onSubmit={() => api("host_options_set", { host: host.id, body: values })}
+      onSubmit={async () => api("host_options_set", { host: host.id, body: await merged() })}
     >
       <ListField
         label="NTP servers"

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { CpuPolicy, Host } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useApi } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
@@ -34,10 +35,15 @@ export function HostPerformanceCard({ host }: { host: Host }) {
 
 function PolicyForm({ host, policy }: { host: Host; policy: CpuPolicy }) {
   const { values, bind } = useForm(policy);
+  const merged = useMerge(
+    values,
+    policy,
+    async () => (await api("host_performance_get", { host: host.id })).policy,
+  );
   return (
     <FormDialog
       title={`Change CPU policy of ${host.name}`}
-      onSubmit={() => api("host_performance_set", { host: host.id, body: values })}
+      onSubmit={async () => api("host_performance_set", { host: host.id, body: await merged() })}
     >
       <SelectField label="Power policy" choices={POWER} {...bind("power")} />
       <Checkbox

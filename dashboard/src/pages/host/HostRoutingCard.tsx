@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Host, HostRouting } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useApi } from "~/api/queries";
 import { FormDialog } from "~/components/FormDialog";
 import { QueryView } from "~/components/QueryView";
@@ -30,12 +31,18 @@ export function HostRoutingCard({ host }: { host: Host }) {
 }
 
 function RoutingForm({ host, routing }: { host: Host; routing: HostRouting }) {
-  const { values, bind } = useForm({ ...routing, http_proxy: routing.http_proxy ?? "" });
+  const { values, bind } = useForm({
+    routes: [],
+    no_proxy: [],
+    ...routing,
+    http_proxy: routing.http_proxy ?? "",
+  });
   const body = { ...values, http_proxy: values.http_proxy || undefined };
+  const merged = useMerge(body, routing, () => api("host_routing_get", { host: host.id }));
   return (
     <FormDialog
       title={`Edit routing of ${host.name}`}
-      onSubmit={() => api("host_routing_set", { host: host.id, body })}
+      onSubmit={async () => api("host_routing_set", { host: host.id, body: await merged() })}
     >
       <ListField label="Static routes" optional hint="SUBNET=GATEWAY, …" {...bind("routes")} />
       <TextField label="HTTP proxy" optional hint="http://HOST:PORT" {...bind("http_proxy")} />

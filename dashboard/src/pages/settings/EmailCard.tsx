@@ -1,6 +1,7 @@
 import { SendIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { EmailSettings } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
@@ -91,8 +92,12 @@ function EmailForm({ settings }: { settings?: EmailSettings | null }) {
     to: (values.to.match(RECIPIENT) ?? []).map((address) => address.trim()).filter(Boolean),
     ca_certificate: (encrypted && values.ca_certificate) || null,
   };
+  const merged = useMerge(body, settings, async () => (await api("email_get")).settings);
   return (
-    <FormDialog title="Set mail server" onSubmit={() => api("email_set", { body })}>
+    <FormDialog
+      title="Set mail server"
+      onSubmit={async () => api("email_set", { body: await merged() })}
+    >
       <TextField label="Server" placeholder="smtp.example.com" {...bind("server")} />
       <FieldRow>
         <SelectField label="Encryption" choices={SECURITIES} {...bind("security")} />

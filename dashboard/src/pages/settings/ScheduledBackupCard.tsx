@@ -1,6 +1,7 @@
 import { PlayIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { ConfigurationBackup } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
@@ -78,11 +79,12 @@ function ScheduleForm({ status }: { status: ConfigurationBackup }) {
     ...values,
     passphrase: secret.values.isNew ? secret.values.passphrase : undefined,
   };
+  const merged = useMerge(body, status, () => api("configuration_backup_get"));
   return (
     <FormDialog
       title="Schedule configuration backups"
       description="A restore needs this passphrase and the target's. Store both outside the cluster."
-      onSubmit={() => api("configuration_backup_set", { body })}
+      onSubmit={async () => api("configuration_backup_set", { body: await merged() })}
     >
       <BackupTargetField {...bind("target")} />
       <NumberField label="Interval (minutes)" max={10080} {...bind("interval_minutes")} />

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Syslog } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { POLLED, useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
@@ -83,8 +84,14 @@ function SyslogForm({ settings, framing }: Partial<Syslog>) {
   });
   const isTls = values.transport === "tls";
   const body = { ...values, ca_certificate: (isTls && values.ca_certificate) || null };
+  const merged = useMerge(body, settings && { ...settings, framing }, () =>
+    api("syslog_get").then((it) => it.settings && { ...it.settings, framing: it.framing }),
+  );
   return (
-    <FormDialog title="Set syslog server" onSubmit={() => api("syslog_set", { body })}>
+    <FormDialog
+      title="Set syslog server"
+      onSubmit={async () => api("syslog_set", { body: await merged() })}
+    >
       <TextField label="Server" placeholder="logs.example.com" {...bind("server")} />
       <FieldRow>
         <SelectField label="Transport" choices={TRANSPORTS} {...bind("transport")} />

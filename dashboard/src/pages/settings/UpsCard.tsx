@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { Ups, UpsPolicy, UpsPower } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { POLLED, useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
@@ -121,8 +122,12 @@ function AddForm() {
 
 function PolicyForm({ policy }: { policy: UpsPolicy }) {
   const { values, bind } = useForm(policy);
+  const merged = useMerge(values, policy, async () => (await api("ups_get")).policy);
   return (
-    <FormDialog title="Set UPS thresholds" onSubmit={() => api("ups_policy_set", { body: values })}>
+    <FormDialog
+      title="Set UPS thresholds"
+      onSubmit={async () => api("ups_policy_set", { body: await merged() })}
+    >
       <NumberField
         label="Runtime (seconds)"
         hint="The cluster shuts down when every UPS is on battery with less runtime than this."

@@ -2,6 +2,7 @@ import { useState } from "react";
 import { vmSubject } from "~/api/availability";
 import { api } from "~/api/client";
 import type { Vm } from "~/api/generated/schema";
+import { useMerge } from "~/api/merge";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { ActionButton } from "~/components/actions";
@@ -69,13 +70,18 @@ function CloudInitForm({ vm }: { vm: Vm }) {
   const hasUserData = vm.cloud_init?.has_user_data;
   const body = cloudInitRequest(form.values, vm.cloud_init);
   if (removeUserData) body.user_data ??= "";
+  const merged = useMerge(
+    body,
+    vm.cloud_init,
+    async () => (await api("vm_get", { vm: vm.id })).cloud_init,
+  );
   return (
     <FormDialog
       wide
       title={`Configure cloud-init of ${vm.name}`}
       description="At its next start, the guest applies all settings again, reruns the user data and generates new SSH host keys."
       whyNot={privateKeyWarning(form.values)}
-      onSubmit={() => api("vm_cloud_init_set", { vm: vm.id, body })}
+      onSubmit={async () => api("vm_cloud_init_set", { vm: vm.id, body: await merged() })}
     >
       <CloudInitFields
         form={form}
