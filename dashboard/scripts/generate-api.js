@@ -9,7 +9,8 @@ const endpoints = {};
 for (const [path, methods] of Object.entries(document.paths)) {
   for (const [method, { operationId, parameters = [] }] of Object.entries(methods)) {
     const replicated = parameters.some(({ name }) => name === "at_least");
-    endpoints[operationId] = { method: method.toUpperCase(), path, replicated };
+    const idempotent = parameters.some(({ name }) => name === "Idempotency-Key");
+    endpoints[operationId] = { method: method.toUpperCase(), path, replicated, idempotent };
   }
 }
 // `vm_setting_list` supplies the other bounds of settings.

@@ -32,3 +32,15 @@ test("the sign-in throttle's 429 is reported at once", async () => {
   await expect(write()).rejects.toMatchObject({ code: "rate_limited" });
   expect(keys).toHaveLength(1);
 });
+
+test("a write whose reply is lost is sent again with the same idempotency key", async () => {
+  const keys = refuse();
+  const answer = globalThis.fetch;
+  globalThis.fetch = async (...request) => {
+    const response = await answer(...request);
+    if (keys.length === 1) throw new TypeError("Failed to fetch");
+    return response;
+  };
+  await write();
+  expect(keys).toEqual([expect.any(String), keys[0]]);
+});

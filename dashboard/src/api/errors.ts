@@ -28,10 +28,10 @@ export class RequestError extends Error {
     this.task = task;
   }
 
-  static unreachable() {
+  static unreachable(afterWrite = false) {
     return new RequestError({
       code: "unavailable",
-      message: "the host is unreachable",
+      message: `the host is unreachable${afterWrite ? ", and may or may not have made the change" : ""}`,
       hint: "check your connection, or open the dashboard on another host",
     });
   }

@@ -2,7 +2,7 @@ import type { Image, VolumeAccepted, VolumeCreate } from "~/api/generated/schema
 import { freeDiskName } from "~/format/text";
 import { MIB } from "~/format/units";
 import { api, apiIn } from "./client";
-import { describeError } from "./errors";
+import { describeError, hasCode } from "./errors";
 import { selectedProject } from "./project";
 import { finishTasks } from "./tasks";
 
@@ -23,6 +23,8 @@ export async function withNewVolume<T>(
     return await attach(volume);
   } catch (error) {
     await finishTasks(api("volume_delete", { volume: volume.object.id })).catch(() => {
+      // Without an answer to `attach`, the volume may well be attached.
+      if (hasCode(error, "unavailable", "timeout")) return;
       throw new Error(`${describeError(error).message} The new volume “${name}” was left behind.`);
     });
     throw error;

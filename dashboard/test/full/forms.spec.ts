@@ -74,3 +74,29 @@ test("a save that fails halfway says what it saved", async ({ page, ui, api }) =
   await expect(ui.dialog.getByRole("alert")).toContainText("Saved: name. Not saved: placement.");
   await api.call("cluster_name_set", { body: { name: null } });
 });
+
+for (const [lost, times, shown] of [
+  ["one reply", 1, "Completed"],
+  ["every reply", Infinity, "may or may not have made the change"],
+] as const)
+  test(`a new disk is not called left behind after the loss of ${lost}`, async ({
+    page,
+    ui,
+    api,
+  }) => {
+    const { id } = await api.createVm(`lost ${lost}`);
+    let dropped = 0;
+    await page.route("**/apply", async (route) => {
+      if (route.request().postDataJSON().dry_run || dropped++ >= times) return route.fallback();
+      await route.fetch();
+      await route.abort();
+    });
+    await page.goto(`/vms/${id}`);
+    await ui.editSettings();
+    await ui.button("Add disk").click();
+    await ui.fill({ "Size (GiB)": "0.125" });
+    await ui.button("Save", ui.dialog).click();
+    await expect(page.getByText(shown)).toBeVisible();
+    await expect(page.getByText("left behind")).toBeHidden();
+    expect((await api.vm(id)).disks).toHaveLength(1);
+  });
