@@ -11,16 +11,29 @@ export function taskError(task: Task) {
     : undefined;
 }
 
+interface Work {
+  task?: string;
+  tasks?: string[];
+  check?: () => Promise<void>;
+}
+
 type Observer = (task: Task) => void;
 
+/** Adds a check to a response. It runs after the tasks, and throws if their result does not hold. */
+export const withCheck = async <T>(request: Promise<T>, check: () => Promise<void>) => ({
+  ...(await request),
+  check,
+});
+
 /**
- * Waits for the tasks named in an API response, if any. Throws the error of a failed task.
+ * Waits for the tasks named in an API response, if any. Throws the error of a failed task or check.
  * `observe` gets each running task every few seconds.
  */
 export async function finishTasks<T>(request: T | Promise<T>, observe?: Observer) {
   const response = await request;
-  const { task, tasks = [] } = (response ?? {}) as { task?: string; tasks?: string[] };
+  const { task, tasks = [], check } = (response ?? {}) as Work;
   await Promise.all((task ? [task] : tasks).map((id) => waitForTask(id, observe)));
+  await check?.();
   return response;
 }
 

@@ -1,5 +1,6 @@
 import { api } from "~/api/client";
 import type { BackupLocation, BackupTarget, S3Location } from "~/api/generated/schema";
+import { finishTasks, withCheck } from "~/api/tasks";
 import { FormDialog } from "~/components/FormDialog";
 import { CertificateField } from "~/components/file-fields";
 import { plural } from "~/format/text";
@@ -13,6 +14,8 @@ import { type FormState, orEmpty, useForm } from "~/ui/use-form";
 
 const EMPTY_S3 = { endpoint: "", bucket: "", access_key: "" };
 const DAYS_MAX = 3650;
+const NOTHING_FOUND =
+  "The target was added, but it has no VM backups. A mistyped location gets a new, empty repository. Check the location, and remove the target if it is wrong.";
 
 export function BackupTargetForm({ target }: { target?: BackupTarget }) {
   const old = target?.location;
@@ -38,24 +41,34 @@ export function BackupTargetForm({ target }: { target?: BackupTarget }) {
     undelete_days: canUndelete ? (values.undelete ?? undefined) : undefined,
   };
 
+  // Only the task opens the repository, so the form stays until a wrong entry can no longer fail it.
+  async function update({ id }: BackupTarget) {
+    const body = {
+      name: changes.name,
+      location: moved ? location : undefined,
+      passphrase: passphrase || undefined,
+      ...options,
+    };
+    return finishTasks(api("backup_target_update", { target: id, body }));
+  }
+
+  async function add() {
+    const added = finishTasks(
+      api("backup_target_create", { body: { name, location, passphrase, ...options } }),
+    );
+    return withCheck(added, async () => {
+      if (values.existing === "no") return;
+      const { backups } = await api("backup_target_get", { target: (await added).object.id });
+      if (backups === 0) throw new Error(NOTHING_FOUND);
+    });
+  }
+
   return (
     <FormDialog
       title={target ? `Edit ${target.name}` : "Add target"}
       description={target && "New settings take effect only if they open the same repository."}
       submit={target ? "Save" : "Add"}
-      onSubmit={() =>
-        target
-          ? api("backup_target_update", {
-              target: target.id,
-              body: {
-                name: changes.name,
-                location: moved ? location : undefined,
-                passphrase: passphrase || undefined,
-                ...options,
-              },
-            })
-          : api("backup_target_create", { body: { name, location, passphrase, ...options } })
-      }
+      onSubmit={target ? () => update(target) : add}
     >
       <NameField {...bind("name")} />
       <RadioCards label="Type" columns choices={{ nfs: "NFS", s3: "S3" }} {...bind("type")} />

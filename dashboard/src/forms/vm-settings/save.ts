@@ -8,6 +8,7 @@ import { withQuotes } from "~/format/text";
 import type { Draft } from "./draft";
 import { isSize, makePlan, needsPlan, type PlanOptions } from "./plan";
 import { type NewVolumes, nextStartRequest, settingsRequest } from "./request";
+import { checkCapacity, rebootAndCheck } from "./restart";
 import { hasGuest } from "./values";
 
 export interface SaveOptions extends PlanOptions {
@@ -51,7 +52,8 @@ async function send(draft: Draft, options: SaveOptions, volumes: NewVolumes): Pr
   const { edited } = draft.settings;
   const all = { ...settingsRequest(draft, edited, volumes), revision };
   // Unlike an apply, a reboot can wait for the guest, and it applies the earlier pending changes.
-  const reboot = async () => options.restart && api("vm_reboot", { vm, timeout: 0 });
+  const reboot = async () => options.restart && rebootAndCheck(vm, 0);
+  if (options.restart) await checkCapacity(draft);
 
   if (!needsPlan(draft, options.describe)) {
     if (edited.length > 0) await api("vm_update", { vm, body: all });

@@ -4,6 +4,8 @@ import type { Vm, VmPendingChange } from "~/api/generated/schema";
 import { ActionButton } from "~/components/actions";
 import { track } from "~/components/track";
 import { sentence } from "~/format/text";
+import { PowerDialog } from "~/forms/vm-power";
+import { applyPending } from "~/forms/vm-settings/restart";
 import { powerAction } from "~/pages/vms/power-actions";
 import { REBOOT } from "~/pages/vms/power-verbs";
 import { Card } from "~/ui/Card";
@@ -35,13 +37,21 @@ const columns: Column<VmPendingChange>[] = [
 
 export function PendingCard({ vm }: { vm: Vm }) {
   const discard = () => track("Discard changes", api("vm_pending_discard", { vm: vm.id }));
+  const reboot = (
+    <PowerDialog
+      verb="reboot"
+      title={`Reboot ${vm.name}`}
+      description="The guest is asked to shut down cleanly, and starts with the pending changes."
+      onConfirm={(timeout) => applyPending(vm, timeout)}
+    />
+  );
   return (
     <Card
       title="Pending until the next start"
       actions={
         <>
           <ActionButton label="Discard" operation="vm_pending_discard" run={discard} />
-          <ActionButton subject={vmSubject(vm)} {...powerAction(vm, REBOOT)} />
+          <ActionButton subject={vmSubject(vm)} {...powerAction(vm, REBOOT)} dialog={reboot} />
         </>
       }
     >

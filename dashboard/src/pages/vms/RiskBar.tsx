@@ -12,6 +12,7 @@ import { type Action, ActionButton } from "~/components/actions";
 import { sentence } from "~/format/text";
 import { BatchSummary, BulkBackupForm } from "~/forms/vm-bulk";
 import { PowerDialog } from "~/forms/vm-power";
+import { applyPending } from "~/forms/vm-settings/restart";
 import { Checkbox } from "~/ui/choice-fields";
 import { applyToAll, nameOfAll, requestOfAll } from "./apply-to-all";
 
@@ -68,7 +69,9 @@ function remedy(kind: RiskKind, vms: Vm[], risks: Map<string, Risk>): Action {
   if (kind === "pending_changes") {
     const title = titled("Reboot");
     const reboot = (timeout: number) =>
-      requestOfAll(title, vms, (vm) => api("vm_reboot", { vm: vm.id, timeout }));
+      requestOfAll(title, vms, async ({ id }) =>
+        applyPending(await api("vm_get", { vm: id }), timeout),
+      );
     const dialog = (
       <PowerDialog verb="reboot" title={title} onConfirm={reboot} children={summary} />
     );
@@ -122,13 +125,17 @@ function HaForm({ vms }: { vms: Vm[] }) {
     for (const { volume } of pool ? disks : [])
       if (!(await api("volume_get", { volume })).pool)
         await finishTasks(api("volume_move", { volume, body: { pool } }));
-    const { unprotected } = await api("vm_get", { vm });
+    const whyNot = async () => (await api("vm_get", { vm })).unprotected;
+    // A running VM gets HA only when it starts or migrates. The API says so if nothing else is missing.
+    if ((await whyNot())?.includes("live-migrate"))
+      await finishTasks(api("vm_migrate", { vm, body: {} }));
+    const unprotected = await whyNot();
     if (unprotected) throw new Error(`Still no HA: ${sentence(unprotected)}`);
   }
   return (
     <FormDialog
       title={title}
-      description="The VMs keep running. Those that still lack HA afterwards are reported with the reason."
+      description="The VMs keep running, and are live-migrated if HA needs that. Those that still lack HA afterwards are reported with the reason."
       submit="Turn on"
       onSubmit={() => applyToAll(title, vms, protect, STORAGE_TASKS_MAX)}
     >
