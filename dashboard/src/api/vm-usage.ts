@@ -1,7 +1,6 @@
 // The live measurements and addresses of VMs, and the search that includes them.
 
 import { canonicalAddress } from "~/format/addresses";
-import { searchMatcher } from "~/format/text";
 import type { Vm, VmUsage } from "./generated/schema";
 import { POLLED, useAllowed, useApi } from "./queries";
 
@@ -32,21 +31,29 @@ const searchTexts = new WeakMap<Vm, string>();
 function searchText(vm: Vm) {
   let text = searchTexts.get(vm);
   if (text === undefined) {
-    const addresses = vm.nics.flatMap((nic) => [nic.mac, nic.address]);
-    text = [vm.name, vm.notes, ...(vm.tags ?? []), ...addresses].join(" ");
+    text = [vm.name, vm.notes, ...(vm.tags ?? [])].join(" ").toLowerCase();
     searchTexts.set(vm, text);
   }
   return text;
 }
 
-/** Returns a test for a VM's name, notes, tags, and IP and MAC addresses in any usual spelling. */
+/**
+ * Returns a test for a VM's name, notes, tags, and IP and MAC addresses in any usual spelling. Only
+ * a word with a dot or colon matches inside an address, because "db" is also hexadecimal.
+ */
 export function vmMatcher(search: string, usage: UsageById) {
   if (!search.trim()) return () => true;
-  const matches = searchMatcher(search);
-  const address = canonicalAddress(search);
-  return (vm: Vm) => {
-    const { addresses = [], guest_macs = [] } = usage.get(vm.id) ?? {};
-    const text = `${searchText(vm)} ${addresses.join(" ")} ${guest_macs.join(" ")}`;
-    return matches(text) || (!!address && text.includes(address));
-  };
+  const words = search.toLowerCase().trim().split(/\s+/);
+  const start = canonicalAddress(search);
+  function hasAddress(vm: Vm, matches: (address: string) => boolean) {
+    const used = usage.get(vm.id);
+    const macs = [...vm.nics.map((nic) => nic.mac), ...(used?.guest_macs ?? [])];
+    return [...addressesOf(vm, used), ...macs].some(matches);
+  }
+  const hasWord = (vm: Vm, word: string) =>
+    searchText(vm).includes(word) ||
+    (/[.:]/.test(word) && hasAddress(vm, (it) => it.includes(word)));
+  return (vm: Vm) =>
+    words.every((word) => hasWord(vm, word)) ||
+    (!!start && hasAddress(vm, (it) => it.startsWith(start)));
 }

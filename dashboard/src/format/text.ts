@@ -32,6 +32,14 @@ export function shortList(items: string[], max: number) {
   return items.length > max ? `${shown} and ${items.length - max} more` : shown;
 }
 
+/** Names and tags are equal if they differ only in case. Keeps the first spelling of each. */
+export function distinctNames(names: string[]) {
+  const spellings = new Map<string, string>();
+  for (const name of new Set(names))
+    if (!spellings.has(name.toLowerCase())) spellings.set(name.toLowerCase(), name);
+  return [...spellings.values()].sort();
+}
+
 export function splitList(text: string) {
   return text
     .split(/[,\n]/)

@@ -12,7 +12,7 @@ import { FormDialog } from "~/components/FormDialog";
 import { WarningList } from "~/components/notices";
 import { BackupTargetField, HostField } from "~/components/object-fields";
 import { foldersOf, folderTag, isFolderTag } from "~/format/folders";
-import { plural, splitList } from "~/format/text";
+import { distinctNames, plural, splitList } from "~/format/text";
 import { abbreviate, applyToAll, type Batch, listNames, nameOfAll } from "~/pages/vms/apply-to-all";
 import { Checkbox, CheckboxGroup, namedChoices, SelectField } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
@@ -67,7 +67,7 @@ export function BulkTagForm({ vms, skipped }: Batch) {
   const { values, bind } = useForm({ add: "", remove: [] as string[] });
   const title = `Tag ${nameOfAll(vms)}`;
   const added = splitList(values.add);
-  const present = [...new Set(vms.flatMap((vm) => vm.tags ?? []))].sort();
+  const present = distinctNames(vms.flatMap((vm) => vm.tags ?? []));
 
   const replaced = new Set([...values.remove, ...added].map((tag) => tag.toLowerCase()));
   const tag = (vm: Vm) => replaceTags(vm, (old) => replaced.has(old.toLowerCase()), added);
@@ -99,7 +99,7 @@ export function BulkTagForm({ vms, skipped }: Batch) {
 
 export function BulkFolderForm({ vms, skipped }: Batch) {
   const [folder, setFolder] = useState("");
-  const known = [...new Set(useItems("vm_list").flatMap(foldersOf))].sort();
+  const known = distinctNames(useItems("vm_list").flatMap(foldersOf));
   const suggestions = useId();
   const title = `Move ${nameOfAll(vms)} to a folder`;
   const move = (vm: Vm) => replaceTags(vm, isFolderTag, folder ? [folderTag(folder)] : []);

@@ -1,5 +1,5 @@
 import { expect, test } from "@playwright/test";
-import { sortRows } from "./sorting";
+import { groupRows, sortRows } from "./sorting";
 
 test("repeated sorting follows changed rows, keys and directions", () => {
   const columns = [{ header: "Name", cell: String, sortKey: (row: string) => row.charAt(0) }];
@@ -9,4 +9,9 @@ test("repeated sorting follows changed rows, keys and directions", () => {
   expect(sort("b2 c1", "Name")).toBe("b2 c1");
   expect(sort("b2 c1", "-Name")).toBe("c1 b2");
   expect(sort("b2 c1 d1", "-Name")).toBe("d1 c1 b2");
+});
+
+test("names that differ only in case form one group", () => {
+  const rows = [{ tag: "env:prod" }, { tag: "ENV:prod" }];
+  expect(groupRows(rows, ({ tag }) => [tag])).toEqual([{ name: "env:prod", rows }]);
 });

@@ -33,19 +33,20 @@ function sortedIndexes(values: Value[], sign: number) {
 }
 
 /**
- * Groups rows by name, in their order. Rows without a name come last, under "". A row with several
- * names is copied, so that a selection can tell its places apart.
+ * Groups rows by name, ignoring case, in their order. Rows without a name come last, under "". A row
+ * with several names is copied, so that a selection can tell its places apart.
  */
 export function groupRows<Row extends object>(rows: Row[], namesOf: (row: Row) => string[]) {
-  const groups = new Map<string, Row[]>();
+  const groups = new Map<string, { name: string; rows: Row[] }>();
   for (const row of rows) {
     const names = namesOf(row);
     (names.length > 0 ? names : [""]).forEach((name, index) => {
-      if (!groups.has(name)) groups.set(name, []);
-      groups.get(name)?.push(index > 0 ? { ...row } : row);
+      const key = name.toLowerCase();
+      if (!groups.has(key)) groups.set(key, { name, rows: [] });
+      groups.get(key)?.rows.push(index > 0 ? { ...row } : row);
     });
   }
-  return [...groups]
-    .sort(([a], [b]) => Number(!a) - Number(!b) || collator.compare(a, b))
-    .map(([name, rows]) => ({ name, rows }));
+  return [...groups.values()].sort(
+    ({ name: a }, { name: b }) => Number(!a) - Number(!b) || collator.compare(a, b),
+  );
 }

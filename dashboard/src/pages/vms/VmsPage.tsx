@@ -11,7 +11,7 @@ import { knownPhase } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton, CreateButton } from "~/components/actions";
 import { ErrorNotice } from "~/components/notices";
-import { humanize, plural, sentence } from "~/format/text";
+import { distinctNames, humanize, plural, sentence } from "~/format/text";
 import { createVmAction, importOvaAction } from "~/forms/create-actions";
 import { useUrlState } from "~/hooks/use-url-state";
 import { useCurrentVms } from "~/shell/vm-commands";
@@ -94,7 +94,7 @@ function VmTable({ vms }: { vms: Vm[] }) {
   );
   // A saved view can name a tag that no VM has any more.
   const tags = useMemo(
-    () => [...new Set([tag.value, ...vms.flatMap((vm) => vm.tags ?? [])])].filter(Boolean).sort(),
+    () => distinctNames([tag.value, ...vms.flatMap((vm) => vm.tags ?? [])]).filter(Boolean),
     [vms, tag.value],
   );
   const rows = useMemo(() => {
@@ -103,7 +103,7 @@ function VmTable({ vms }: { vms: Vm[] }) {
       (vm) =>
         (!phase.value || knownPhase(vm) === phase.value) &&
         (!host.value || vm.host === host.value) &&
-        (!tag.value || vm.tags?.includes(tag.value)) &&
+        (!tag.value || vm.tags?.some((it) => it.toLowerCase() === tag.value.toLowerCase())) &&
         (!risk.value || risks.has(vm.id)) &&
         matches(vm),
     );

@@ -38,9 +38,9 @@ export function useVmGroups(vms: Vm[], columns: VmColumn[]) {
     const namesOf = available.find(([name]) => name === by.value)?.[1];
     return namesOf && groupRows(vms, namesOf);
   }, [vms, available, by.value]);
-  const listed = collapsed.value.split(",").filter(Boolean);
+  const listed = collapsed.value.toLowerCase().split(",").filter(Boolean);
   // A name starts with a letter or digit and has no comma.
-  const keyOf = (name: string) => name || "-";
+  const keyOf = (name: string) => name.toLowerCase() || "-";
   const isOpen = (name: string) => listed.includes(ALL) === listed.includes(keyOf(name));
   const anyOpen = groups?.some(({ name }) => isOpen(name));
 
