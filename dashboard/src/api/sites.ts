@@ -2,7 +2,7 @@
 
 import { useQuery } from "@tanstack/react-query";
 import type { RecoveryPlan, Replica, Site } from "~/api/generated/schema";
-import type { Choice } from "~/ui/choice-fields";
+import { type Choice, unlistedLabel } from "~/ui/choice-fields";
 import { apiIn } from "./client";
 import { ALL_PROJECTS, DEFAULT_PROJECT, type Owned, projectOf } from "./project";
 import { useNames } from "./queries";
@@ -53,6 +53,5 @@ export function useChoices(objects: Named[]): Choice[] {
   });
 }
 
-/** The label of an object, or the end of its ID if the object is unknown. */
 export const labelOf = (choices: Choice[], id: string) =>
-  choices.find(({ value }) => value === id)?.label ?? id.slice(-8);
+  choices.find(({ value }) => value === id)?.label ?? unlistedLabel(id);

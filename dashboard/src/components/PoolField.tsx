@@ -23,12 +23,16 @@ interface PoolFieldProps extends Binding<string> {
   host?: string;
 }
 
+/** Project members can use pools, but cannot list them. */
+export function useUsablePools() {
+  const listed = useItems("pool_list").map((pool) => ({ ...pool, shared: isShared(pool) }));
+  const offered = useAccess()?.pools ?? [];
+  return useAllowed()("pool_list") ? listed : offered;
+}
+
 /** Chooses a pool or local storage, and says what that means for space and failover. */
 export function PoolField({ same, host, ...field }: PoolFieldProps) {
-  const listed = useItems("pool_list").map((pool) => ({ ...pool, shared: isShared(pool) }));
-  // Project members can use pools, but cannot list them.
-  const offered = useAccess()?.pools ?? [];
-  const pools = useAllowed()("pool_list") ? listed : offered;
+  const pools = useUsablePools();
   const capacities = useCapacities();
   const none = same ?? LOCAL_LABEL;
 

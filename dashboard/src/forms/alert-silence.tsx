@@ -36,7 +36,7 @@ export function SilenceForm({ alert }: { alert?: Alert }) {
   );
   const { reason, critical, hours } = values;
   const target = alert
-    ? { alert: alert.id, kind: alert.kind }
+    ? { alert: alert.id, kind: alert.kind, rule: alert.rule, object: alert.object }
     : { object: values.object || null, kind: values.kind || null };
   const send = () => {
     const ends_at = Math.round(Date.now() + hours * 3_600_000);

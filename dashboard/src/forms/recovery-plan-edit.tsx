@@ -109,6 +109,7 @@ export function RecoveryPlanForm({ plan }: { plan?: RecoveryPlan }) {
               label="VMs that start together"
               choices={groupChoices(group.values.vms)}
               {...group.bind("vms")}
+              value={group.values.vms.filter(isInPlan)}
             />
           )}
         </ListEditor>

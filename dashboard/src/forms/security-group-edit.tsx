@@ -2,12 +2,13 @@ import { api } from "~/api/client";
 import type { RuleProtocol, SecurityGroup, SecurityRule } from "~/api/generated/schema";
 import { useMerge } from "~/api/merge";
 import { useItems } from "~/api/queries";
+import { useChoices } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
 import { PROTOCOL_LABELS } from "~/format/labels";
 import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
 import { ListEditor } from "~/ui/ListEditor";
-import { namedChoices, SelectField } from "~/ui/choice-fields";
+import { SelectField } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
 import { type FormState, orEmpty, useForm } from "~/ui/use-form";
 
@@ -46,7 +47,7 @@ export function SecurityGroupForm({ group }: { group?: SecurityGroup }) {
 const hasPorts = (protocol?: RuleProtocol) => protocol === "tcp" || protocol === "udp";
 
 function RuleFields({ values, bind, set }: FormState<SecurityRule>) {
-  const groups = useItems("security_group_list");
+  const groups = useChoices(useItems("security_group_list"));
   return (
     <FieldRow>
       <SelectField
@@ -72,7 +73,7 @@ function RuleFields({ values, bind, set }: FormState<SecurityRule>) {
       <SelectField
         label="Remote"
         none="Address"
-        choices={namedChoices(groups)}
+        choices={groups}
         value={values.group ?? ""}
         onChange={(id) => set({ group: id || undefined, cidr: undefined })}
       />

@@ -1,7 +1,8 @@
 import { PencilIcon, ShieldIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { RuleDirection, SecurityGroup } from "~/api/generated/schema";
-import { useApi, useNames } from "~/api/queries";
+import { useApi, useItems } from "~/api/queries";
+import { labelOf, useChoices } from "~/api/sites";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
@@ -55,7 +56,7 @@ export function SecurityGroupsPage() {
 }
 
 function Rules({ group, direction }: { group: SecurityGroup; direction: RuleDirection }) {
-  const names = useNames("security_group_list");
+  const groups = useChoices(useItems("security_group_list"));
   const rules = group.rules
     .filter((rule) => rule.direction === direction)
     .map(({ protocol = "any", ports, cidr, group: remote }) =>
@@ -63,7 +64,7 @@ function Rules({ group, direction }: { group: SecurityGroup; direction: RuleDire
         PROTOCOL_LABELS[protocol],
         ports,
         direction === "ingress" ? "from" : "to",
-        cidr ?? names.get(remote ?? "") ?? "anywhere",
+        cidr ?? (remote ? labelOf(groups, remote) : "anywhere"),
       ]
         .filter(Boolean)
         .join(" "),

@@ -1,5 +1,5 @@
 import { useState } from "react";
-import { CheckboxGroup, type Choice } from "./choice-fields";
+import { CheckboxGroup, type Choice, unlistedLabel } from "./choice-fields";
 import { SearchBox } from "./text-fields";
 import type { Binding } from "./use-form";
 
@@ -12,13 +12,19 @@ export function SearchableChecks({
   ...binding
 }: { label: string; choices: Choice[] } & Binding<string[]>) {
   const [search, setSearch] = useState("");
+  // The API refuses a deleted object, so the user must be able to clear it.
+  const listed = new Set(choices.map(({ value }) => value));
+  const unlisted = binding.value.filter((id) => !listed.has(id));
   const matches = choices.filter(({ label }) => label.toLowerCase().includes(search.toLowerCase()));
   const shown = new Set([...binding.value, ...matches.slice(0, SHOWN_MAX).map((it) => it.value)]);
   return (
     <>
       <CheckboxGroup
         label={label}
-        choices={choices.filter(({ value }) => shown.has(value))}
+        choices={[
+          ...choices.filter(({ value }) => shown.has(value)),
+          ...unlisted.map((value) => ({ value, label: unlistedLabel(value) })),
+        ]}
         {...binding}
       />
       {choices.length > SHOWN_MAX && (

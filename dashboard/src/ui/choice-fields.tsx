@@ -22,6 +22,9 @@ export function namedChoices(objects: { id: string; name: string }[]): Choice[] 
   return objects.map(({ id, name }) => ({ value: id, label: name }));
 }
 
+/** Stands for the name of an object that the API does not list. */
+export const unlistedLabel = (id: string) => `Deleted or hidden (${id.slice(-8)})`;
+
 interface ChoiceProps<T extends string> extends Binding<T> {
   choices: Choices<NoInfer<T>>;
 }

@@ -23,6 +23,7 @@ test("a rule's alert is acknowledged and silenced", async ({ page, ui, api }) =>
   await choose("Silence");
   await ui.submit("Silence", { Reason: "disk ordered" });
   await expect(alert).toContainText(/Silenced by .*disk ordered/);
+  await expect(ui.card("Silences")).toContainText("Rule full, watched");
   await ui.expectAccessible();
 
   await ui

@@ -124,7 +124,13 @@ test("a colleague gets a VM with its network and ISO, and chooses a pool", async
   await expect(ui.dialog).toContainText("Allows failover.");
   await ui.submit("Create", { Name: "orders", "Size (GiB)": "0.125" });
   await expect(ui.row("orders")).toContainText("nas");
-  await ui.link("Images").click();
+  await page.goto("/create-vm");
+  await ui.step("General", { Name: "reviewed" });
+  await ui.step("Boot source", { "No media": true });
+  await ui.step("Compute");
+  await ui.step("Disk and network", { "Storage pool": "nas" });
+  await expect(ui.card("Review")).toContainText("GiB on nas");
+  await page.goto("/images");
   await expect(ui.row("setup.iso")).toBeVisible();
   await ui.link("Virtual machines").click();
   await expect(ui.row("cart")).toContainText("Running");

@@ -1,6 +1,5 @@
 import { SettingsIcon } from "lucide-react";
 import { type ReactNode, useEffect, useRef, useState } from "react";
-import { navigate } from "wouter/use-browser-location";
 import { useWhyNot, vmSubject } from "~/api/availability";
 import { hasCode } from "~/api/errors";
 import type { Vm, VmDifference } from "~/api/generated/schema";
@@ -11,7 +10,6 @@ import { ErrorNotice } from "~/components/notices";
 import { track } from "~/components/track";
 import { plural } from "~/format/text";
 import { atNextStart } from "~/forms/next-start";
-import { paths } from "~/paths";
 import { Button } from "~/ui/Button";
 import { InfoDialog } from "~/ui/Dialog";
 import { Notice } from "~/ui/Notice";
@@ -72,12 +70,6 @@ function Sheet({ vm, first }: { vm: Vm; first?: Section }) {
       if (error instanceof RestartRequired) setRefused({ blockers: error.blockers, devices });
       throw error;
     }
-    // The address can contain the old name.
-    const [, page, name, tab] = location.pathname.split("/");
-    const isShown =
-      page === "vms" && decodeURIComponent(name ?? "").toLowerCase() === vm.name.toLowerCase();
-    if (isShown && draft.settings.edited.includes("name"))
-      navigate(paths.vm(vm.id, tab), { replace: true });
   }
 
   const restart = {

@@ -17,6 +17,7 @@ import { AlertItem } from "~/pages/overview/AlertsCard";
 import { SectionTabs } from "~/shell/SectionTabs";
 import { Card } from "~/ui/Card";
 import type { Column } from "~/ui/Table";
+import { unlistedLabel } from "~/ui/choice-fields";
 import { EmptyLine } from "~/ui/placeholders";
 
 const menu = <Row,>(name: (row: Row) => string, actions: (row: Row) => Action[]) =>
@@ -159,7 +160,7 @@ function Selection({ spec }: AlertRule) {
   const { all, projects = [], tags = [], vms = [] } = spec.selection;
   const names = useNames("project_list");
   const parts = [
-    ...projects.map((id) => `project ${names.get(id) ?? id}`),
+    ...projects.map((id) => `project ${names.get(id) ?? unlistedLabel(id)}`),
     ...tags.map((tag) => `tag ${tag}`),
     ...(vms.length > 0 ? [plural(vms.length, "VM")] : []),
   ];

@@ -1,7 +1,7 @@
 import { lazy } from "react";
 import type { Subject } from "~/api/availability";
 import type { StayingVm } from "~/api/generated/schema";
-import { POLLED, useApi } from "~/api/queries";
+import { POLLED } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { hostPhase, PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
@@ -10,6 +10,7 @@ import { Timeline } from "~/components/Timeline";
 import { ActionButton, ActionMenu } from "~/components/actions";
 import { ConditionNotice, WarningList } from "~/components/notices";
 import { plural, sentence } from "~/format/text";
+import { usePageObject } from "~/hooks/use-page-object";
 import { hostActions, mainHostAction, retryEvacuationAction } from "~/pages/hosts/host-actions";
 import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
@@ -24,7 +25,7 @@ const HostHealth = lazy(() => import("./HostHealth"));
 
 export function HostPage({ id, tab }: { id: string; tab?: string }) {
   // No event reports a change of the leader or the voters.
-  const query = useApi("host_get", { host: id }, POLLED);
+  const query = usePageObject("host", id, POLLED);
   const host = query.data;
   const subject: Subject = { kind: "host", id };
   return (
@@ -54,13 +55,16 @@ export function HostPage({ id, tab }: { id: string; tab?: string }) {
               href={(name) => paths.host(id, name)}
               tabs={{
                 summary: <HostSummary host={host} />,
-                network: <HostNetworking host={host} />,
-                disks: <HostDisks host={host} />,
-                health: <HostHealth host={host} />,
-                system: <HostSystem host={host} />,
-                charts: <HistoryCharts kind="host" id={host.id} />,
-                events: <Timeline host={host.id} />,
-                logs: <HostLogs host={host} />,
+                // The API knows nothing more about a host that waits for approval.
+                ...(host.phase !== "pending" && {
+                  network: <HostNetworking host={host} />,
+                  disks: <HostDisks host={host} />,
+                  health: <HostHealth host={host} />,
+                  system: <HostSystem host={host} />,
+                  charts: <HistoryCharts kind="host" id={host.id} />,
+                  events: <Timeline host={host.id} />,
+                  logs: <HostLogs host={host} />,
+                }),
               }}
             />
           </>

@@ -1,11 +1,12 @@
 import type { Network } from "~/api/generated/schema";
-import { useAllowed, useApi } from "~/api/queries";
+import { useAllowed } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { ConditionNotice } from "~/components/notices";
 import { editNetworkAction } from "~/forms/network-edit";
+import { usePageObject } from "~/hooks/use-page-object";
 import { paths } from "~/paths";
 import { ConnectedVms } from "./ConnectedVms";
 import { ForwardsCard } from "./ForwardsCard";
@@ -14,7 +15,7 @@ import { VpnCard } from "./VpnCard";
 import { NETWORK_TYPES, networkSummary, networkType } from "./network-types";
 
 export function NetworkPage({ id }: { id: string }) {
-  const query = useApi("network_get", { network: id });
+  const query = usePageObject("network", id);
   const network = query.data;
   return (
     <Page

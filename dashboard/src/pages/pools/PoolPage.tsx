@@ -13,6 +13,7 @@ import { sentence } from "~/format/text";
 import { formatDuration } from "~/format/time";
 import { formatBytes, formatLimits, formatMib } from "~/format/units";
 import { formerPoolId, OtherPoolNotices, TakeOverNotice } from "~/forms/pool-take-over";
+import { usePageObject } from "~/hooks/use-page-object";
 import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
 import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
@@ -39,7 +40,7 @@ const FEATURES: Record<PoolFeature, string> = {
 const StorageCharts = lazy(() => import("./StorageCharts"));
 
 export function PoolPage({ id }: { id: string }) {
-  const query = useApi("pool_get", { pool: id }, POLLED);
+  const query = usePageObject("pool", id, POLLED);
   const pool = query.data;
   return (
     <Page

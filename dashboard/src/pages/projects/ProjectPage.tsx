@@ -1,15 +1,16 @@
-import { POLLED, useApi } from "~/api/queries";
+import { POLLED } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { encryptionPolicyAction } from "~/forms/encryption-policy";
+import { usePageObject } from "~/hooks/use-page-object";
 import { ProjectGrantsCard } from "~/pages/access/grants";
 import { paths } from "~/paths";
 import { editProjectAction, showVmsAction } from "./project-actions";
 import { QuotaStats } from "./quotas";
 
 export function ProjectPage({ id }: { id: string }) {
-  const query = useApi("project_get", { project: id }, POLLED);
+  const query = usePageObject("project", id, POLLED);
   const project = query.data;
   return (
     <Page

@@ -16,6 +16,7 @@ import { SiteEditForm } from "~/forms/site-edit";
 import { ruleValues } from "~/forms/site-protect";
 import { Card, Properties } from "~/ui/Card";
 import { Status } from "~/ui/Status";
+import { unlistedLabel } from "~/ui/choice-fields";
 
 export function SiteCard({ site }: { site: Site }) {
   const targets = useNames("backup_target_list");
@@ -27,7 +28,7 @@ export function SiteCard({ site }: { site: Site }) {
     const values = ruleValues(rule);
     const selected = [
       ...(rule.tags ?? []).map((tag) => `tag ${tag}`),
-      ...values.projects.map((id) => `project ${projects.get(id) ?? id}`),
+      ...values.projects.map((id) => `project ${projects.get(id) ?? unlistedLabel(id)}`),
       ...values.vms.map((id) => labelOf(vms, id)),
     ];
     const settings = `RPO ${values.rpo_minutes} min, ${plural(values.keep_points, "point")}`;

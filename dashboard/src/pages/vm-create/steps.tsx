@@ -3,7 +3,7 @@ import { useOwnItems, useSpansProjects, useUsableItems, useWorkingProject } from
 import { useItems, useNames } from "~/api/queries";
 import { minimumVolumeSize } from "~/api/volumes";
 import { EncryptField } from "~/components/EncryptField";
-import { PoolField } from "~/components/PoolField";
+import { PoolField, useUsablePools } from "~/components/PoolField";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { ActionButton } from "~/components/actions";
 import { HostField, ImageField, NetworkField } from "~/components/object-fields";
@@ -187,7 +187,7 @@ export function ReviewStep(form: FormState<Draft>) {
   const project = useWorkingProject();
   const host = useNames("host_list").get(values.host) ?? "Automatic";
   const image = useNames("image_list").get(values.image) ?? "No media";
-  const pool = useNames("pool_list").get(values.pool) ?? (values.pool || "local storage");
+  const pool = useUsablePools().find(({ id }) => id === values.pool)?.name ?? "local storage";
   const network = useNames("network_list").get(values.network) ?? "None";
   return (
     <>

@@ -2,7 +2,7 @@ import { lazy } from "react";
 import { Link } from "wouter";
 import { vmSubject } from "~/api/availability";
 import type { Vm } from "~/api/generated/schema";
-import { useAllowed, useApi } from "~/api/queries";
+import { useAllowed } from "~/api/queries";
 import { MigrationDialog } from "~/components/MigrationDialog";
 import { Page } from "~/components/Page";
 import { PhaseStatus, vmPhase } from "~/components/PhaseStatus";
@@ -13,6 +13,7 @@ import { ConditionNotice } from "~/components/notices";
 import { OtherProjectNotice } from "~/components/ownership";
 import { humanize } from "~/format/text";
 import { editSettingsAction } from "~/forms/vm-settings/VmSettingsSheet";
+import { usePageObject } from "~/hooks/use-page-object";
 import { VmMenu } from "~/pages/vms/VmMenu";
 import { powerAction } from "~/pages/vms/power-actions";
 import { SHUT_DOWN, START } from "~/pages/vms/power-verbs";
@@ -34,7 +35,7 @@ const VmBackups = lazy(() => import("./VmBackups"));
 const PARENT = { label: "Virtual machines", href: paths.vms };
 
 export function VmPage({ id, tab }: { id: string; tab?: string }) {
-  const query = useApi("vm_get", { vm: id });
+  const query = usePageObject("vm", id);
   const vm = query.data;
   const withBackups = useAllowed()("vm_backup_list");
   return (
