@@ -98,9 +98,7 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           {
             value: "in_place",
             label: "In place",
-            detail: original.isError
-              ? "The original VM was not found."
-              : "The VM must be stopped and have no snapshots.",
+            detail: original.isError ? "The original VM was not found." : "The VM must be stopped.",
             disabled: !vm,
           },
         ]}

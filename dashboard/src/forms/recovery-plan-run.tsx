@@ -14,7 +14,7 @@ import { Checkbox, RadioCards } from "~/ui/choice-fields";
 import { NumberField, OptionalNumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
-import { ReplicaSelectionField, type VmSelection, whyNotSelected } from "./replica-selection";
+import { ReplicaSelectionField, whyNotSelected } from "./replica-selection";
 
 const RUN_LABELS = { test: "Test", failover: "Fail over", failback: "Fail back" };
 type RunKind = keyof typeof RUN_LABELS;
@@ -39,15 +39,23 @@ function whyNotRun(plan: RecoveryPlan | undefined, kind: RunKind, vms: Replica[]
   if (kind === "test" && plan.test?.needs_cleanup) return "Clean up the current test first.";
 }
 
+/** With `preselect`, the form begins with `vms` selected instead of the whole plan. */
 export const runPlanAction = (
   plan: RecoveryPlan | undefined,
   kind: RunKind,
   vms: Replica[],
+  { preselect = false } = {},
 ): Action => ({
   label: RUN_LABELS[kind],
   operation: `recovery_plan_${kind}`,
   whyNot: whyNotRun(plan, kind, vms),
-  dialog: plan && <RecoveryRunForm plan={plan} kind={kind} />,
+  dialog: plan && (
+    <RecoveryRunForm
+      plan={plan}
+      kind={kind}
+      first={preselect ? vms.filter(isEligible(plan, kind)).map(({ vm }) => vm) : undefined}
+    />
+  ),
 });
 
 export function PlanProblems({ plan }: { plan: RecoveryPlan }) {
@@ -63,12 +71,23 @@ export function PlanProblems({ plan }: { plan: RecoveryPlan }) {
   ));
 }
 
-function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) {
+function RecoveryRunForm({
+  plan,
+  kind,
+  first,
+}: {
+  plan: RecoveryPlan;
+  kind: RunKind;
+  first?: string[];
+}) {
   const site = useApi("site_list", {}, SITE_POLLED).data?.items.find(
     ({ id }) => id === plan.spec.site,
   );
   const replicas = useReplicas(plan.spec.site).filter(isEligible(plan, kind));
   const choices = useChoices(replicas);
+  // The API leaves out a VM that the other site no longer replicates, unless the request names it.
+  const all = replicas.filter(({ peer_role }) => peer_role).map(({ vm }) => vm);
+  const isAll = first?.length === all.length && all.every((vm) => first.includes(vm));
   const disabled = isUnreachable(site);
   const detail = disabled ? `Not possible, because ${site?.name} is unreachable.` : PLANNED;
   const modes = [
@@ -76,7 +95,7 @@ function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) 
     { value: "unplanned", label: "Unplanned", detail: "Uses the received recovery points." },
   ];
   const { values, bind } = useForm({
-    vms: undefined as VmSelection,
+    vms: isAll ? undefined : first,
     mode: kind === "failover" && disabled ? "unplanned" : "planned",
     reprotect: kind === "failback",
     time: "",
@@ -98,7 +117,7 @@ function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) 
   };
   const operation = `recovery_plan_${values.reprotect ? "take_back" : kind}` as const;
   const losses = replicas
-    .filter(({ vm }) => isUnplanned && (values.vms?.includes(vm) ?? true))
+    .filter(({ vm }) => isUnplanned && (values.vms ?? all).includes(vm))
     .map(({ name, point_at }) => {
       if (!point_at) return `${name}: it has no current recovery point`;
       if (body.at && body.at < point_at) return `${name}: writes after the chosen point`;
@@ -121,7 +140,7 @@ function RecoveryRunForm({ plan, kind }: { plan: RecoveryPlan; kind: RunKind }) 
       <PlanProblems plan={plan} />
       <WarningList title="Warnings" items={(plan.warnings ?? []).map(sentence)} />
       {kind === "failover" && <RadioCards label="Type" choices={modes} {...bind("mode")} />}
-      <ReplicaSelectionField choices={choices} {...bind("vms")} />
+      <ReplicaSelectionField choices={choices} all={all} {...bind("vms")} />
       <FieldRow>
         <OptionalNumberField
           label="Boot timeout (seconds)"

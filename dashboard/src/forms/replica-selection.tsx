@@ -18,16 +18,21 @@ export const whyNotSelected = (vms: VmSelection) =>
 
 export function ReplicaSelectionField({
   choices,
+  all,
   value,
   onChange,
-}: { choices: Choice[] } & Binding<VmSelection>) {
+}: {
+  choices: Choice[];
+  /** The VMs that "all" means, if not every choice. */
+  all?: string[];
+} & Binding<VmSelection>) {
   return (
     <>
       <Checkbox
         label="All eligible VMs"
-        hint={listLabels(choices)}
+        hint={listLabels(choices.filter((it) => all?.includes(it.value) ?? true))}
         value={!value}
-        onChange={(all) => onChange(all ? undefined : [])}
+        onChange={(isAll) => onChange(isAll ? undefined : [])}
       />
       {value && <SearchableChecks label="VMs" {...{ choices, value, onChange }} />}
     </>

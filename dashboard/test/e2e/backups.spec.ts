@@ -34,6 +34,7 @@ test("a VM is backed up, and restored as a new VM and in place", async ({ page, 
 
   await api.call("vm_update", { vm: "ledger", body: { vcpus: 2 } });
   await ui.choose(name, "Restore");
+  await expect(ui.dialog).toContainText("The VM must be stopped.");
   await ui.submit("Restore", { "In place": true, "Type “ledger” to confirm": "ledger" });
   await expect.poll(async () => (await api.vm("ledger")).vcpus).toBe(1);
 

@@ -230,3 +230,25 @@ test("a plan is tested, and one VM is failed over as planned", async ({ main, dr
   await visit(ui, main, "/tasks");
   await expect(ui.row("Replication with dr").first()).toBeVisible();
 });
+
+test("a run includes only the VMs that its button and its form name", async ({
+  main,
+  dr,
+  page,
+  ui,
+}) => {
+  await main.api.call("vm_kill", { vm: "db" });
+  await main.api.call("vm_delete", { vm: "db" });
+  await expect(page.getByText("No longer replicated by main.")).toBeVisible({ timeout: 90_000 });
+  await ui.button("Fail over").click();
+  await expect(ui.dialog.getByText(/^All eligible VMs/)).toHaveText("All eligible VMsweb");
+  await ui.button("Cancel").click();
+
+  await main.kill();
+  const { items } = await dr.api.call("recovery_plan_list");
+  expect(items[0]?.selected_vms).toHaveLength(2);
+  await expect(page.getByText("If main is lost, fail over.")).toBeVisible({ timeout: 90_000 });
+  await ui.button("Fail over").click();
+  for (const vm of ["db", "web"])
+    await expect(ui.dialog.getByLabel(vm, { exact: true })).toBeChecked();
+});

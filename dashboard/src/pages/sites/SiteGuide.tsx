@@ -69,7 +69,7 @@ export function SiteGuide({ site }: { site: Site }) {
   }
   const action = (verb: Verb, { plan, vms }: Group): Action =>
     verb === "test" || verb === "failover" || verb === "failback"
-      ? runPlanAction(plan, verb, vms)
+      ? runPlanAction(plan, verb, vms, { preselect: true })
       : replicationAction(`site_${verb}`, { site, vms: vms.map(({ vm }) => vm) });
   const variant = Object.keys(groups).length === 0 ? "primary" : undefined;
   return (
