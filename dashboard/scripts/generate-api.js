@@ -1,4 +1,5 @@
-// Generates the API types, the endpoint table and some bounds from api/openapi.json.
+// Generates the API types, the endpoint table and some bounds from api/openapi.json,
+// and the kinds of alerts from the manual.
 import { mkdir, readFile, writeFile } from "node:fs/promises";
 import openapiTS, { astToString } from "openapi-typescript";
 
@@ -20,6 +21,10 @@ const bounds = `export const NAME_LENGTH_MAX = ${Name.maxLength};
 export const SCSI_CONTROLLERS = ${range(ScsiAddress.properties.controller)};
 export const SCSI_TARGETS = ${range(ScsiAddress.properties.target)};
 `;
+// The API does not list the kinds. A test of hostd checks that it knows all in this table.
+const reference = await readFile("../docs/reference/alerts.md", "utf8");
+const kindCells = reference.split("\n## ")[1].match(/^\| `[^|]*/gm);
+const kinds = kindCells.flatMap((cell) => cell.match(/(?<=`)\w+(?=`)/g) ?? []).sort();
 const types = await openapiTS(document, {
   rootTypes: true,
   rootTypesNoSchemaPrefix: true,
@@ -29,6 +34,7 @@ const types = await openapiTS(document, {
 await mkdir(OUTPUT, { recursive: true });
 await writeFile(`${OUTPUT}/schema.ts`, astToString(types));
 await writeFile(`${OUTPUT}/bounds.ts`, bounds);
+await writeFile(`${OUTPUT}/alerts.ts`, `export const ALERT_KINDS = ${JSON.stringify(kinds)};\n`);
 await writeFile(
   `${OUTPUT}/endpoints.ts`,
   `export const endpoints = ${JSON.stringify(endpoints, null, 2)};\n`,

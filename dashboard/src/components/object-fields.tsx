@@ -1,9 +1,11 @@
 // Fields that choose one of the cluster's objects by ID.
 
+import { Link } from "wouter";
 import { useBackupTargets, useUsableItems } from "~/api/access";
 import type { ImageKind } from "~/api/generated/schema";
 import { useAllowed, useItems } from "~/api/queries";
 import { IMAGE_KIND_LABELS } from "~/format/labels";
+import { paths } from "~/paths";
 import { namedChoices, SelectField } from "~/ui/choice-fields";
 import type { Binding } from "~/ui/use-form";
 
@@ -41,5 +43,14 @@ export function VmField(props: ObjectFieldProps) {
 }
 
 export function BackupTargetField(props: ObjectFieldProps) {
-  return <SelectField label="Target" choices={namedChoices(useBackupTargets())} {...props} />;
+  const choices = namedChoices(useBackupTargets());
+  const advice = useAllowed()("backup_target_create") ? (
+    <Link className="link" href={paths.backupsTab("targets")}>
+      Add a backup target first.
+    </Link>
+  ) : (
+    "Ask an administrator for a backup target."
+  );
+  const hint = choices.length === 0 && !props.none && advice;
+  return <SelectField label="Target" {...{ choices, hint }} {...props} />;
 }

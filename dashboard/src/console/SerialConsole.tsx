@@ -1,10 +1,7 @@
 import type { Terminal } from "@xterm/xterm";
-import { DownloadIcon } from "lucide-react";
 import { useCallback, useState } from "react";
-import { apiUrl } from "~/api/operations";
-import { downloadUrl } from "~/api/transfer";
-import { Button } from "~/ui/Button";
 import { ConsoleFrame, type ConsoleProps } from "./ConsoleFrame";
+import { ConsoleLogButton } from "./ConsoleLogButton";
 import { openTerminal } from "./terminal";
 import { type ConnectionEvents, useConnection } from "./use-connection";
 
@@ -28,14 +25,7 @@ export default function SerialConsole({ vm, switcher }: ConsoleProps) {
       label="Serial console"
       connected={connected}
       switcher={switcher}
-      actions={
-        <Button
-          icon={DownloadIcon}
-          onClick={() => downloadUrl(apiUrl("vm_log", { vm: vm.id }), `${vm.name}.log`)}
-        >
-          Download log
-        </Button>
-      }
+      actions={<ConsoleLogButton vm={vm} />}
     >
       <div ref={mount} />
     </ConsoleFrame>

@@ -62,11 +62,18 @@ export function toObjectName(text: string) {
     .replace(/[^\p{L}\p{N})+]+$/u, "");
 }
 
+/** `name`, or else the first of `name-2`, `name-3` and so on that no object uses. */
+export const freeName = (name: string, objects: { name: string }[]) =>
+  firstFree((index) => (index > 0 ? `${name.slice(0, 58)}-${index + 1}` : name), objects);
+
 /** The first of `VM-disk0`, `VM-disk1` and so on that no volume uses. */
-export function freeDiskName(vm: string, volumes: { name: string }[]) {
-  const used = new Set(volumes.map(({ name }) => name.toLowerCase()));
+export const freeDiskName = (vm: string, volumes: { name: string }[]) =>
+  firstFree((index) => `${vm.slice(0, 55)}-disk${index}`, volumes);
+
+function firstFree(candidate: (index: number) => string, objects: { name: string }[]) {
+  const used = new Set(objects.map(({ name }) => name.toLowerCase()));
   for (let index = 0; ; index++) {
-    const name = `${vm.slice(0, 55)}-disk${index}`;
+    const name = candidate(index);
     if (!used.has(name.toLowerCase())) return name;
   }
 }

@@ -1,13 +1,16 @@
 import { api } from "~/api/client";
+import { ALERT_KINDS } from "~/api/generated/alerts";
 import type { Alert } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { useClusterChoices } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
-import { sentence } from "~/format/text";
+import { humanize, sentence } from "~/format/text";
 import { Checkbox, namedChoices, SelectField } from "~/ui/choice-fields";
 import { NumberField } from "~/ui/number-fields";
 import { TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
+
+const KINDS = ALERT_KINDS.map((value) => ({ value, label: humanize(value) }));
 
 export function AcknowledgeForm({ alert }: { alert: Alert }) {
   const { values, bind } = useForm({ alert: alert.id, comment: "" });
@@ -55,7 +58,7 @@ export function SilenceForm({ alert }: { alert?: Alert }) {
       ) : (
         <>
           <SelectField label="Object" none="Any" choices={objects} {...bind("object")} />
-          <TextField label="Kind of alert" optional placeholder="host_down" {...bind("kind")} />
+          <SelectField label="Kind of alert" none="Any" choices={KINDS} {...bind("kind")} />
         </>
       )}
       <TextField label="Reason" {...bind("reason")} />

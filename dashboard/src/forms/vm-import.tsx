@@ -1,6 +1,7 @@
 import { keepPreviousData, useMutation } from "@tanstack/react-query";
 import { useState } from "react";
 import { navigate } from "wouter/use-browser-location";
+import { useOwnItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { DiskBus, NicModel, VmImport } from "~/api/generated/schema";
 import { useApi, useItems } from "~/api/queries";
@@ -12,12 +13,13 @@ import { TimeZoneField } from "~/components/TimeZoneField";
 import { ErrorNotice, WarningList } from "~/components/notices";
 import { HostField, ImageField, NetworkField } from "~/components/object-fields";
 import { BUS_LABELS, NIC_MODEL_LABELS, OS_LABELS } from "~/format/labels";
-import { sentence, toObjectName } from "~/format/text";
+import { freeName, sentence, toObjectName } from "~/format/text";
 import { formatBytes } from "~/format/units";
 import { NameField } from "~/forms/checked-fields";
 import { paths } from "~/paths";
 import { DropZone } from "~/ui/DropZone";
 import { FieldRow } from "~/ui/Field";
+import { Notice } from "~/ui/Notice";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { NumberField, SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
@@ -59,8 +61,11 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
   const sources = [...new Set(hardware?.nics.map((nic) => nic.network))];
   const [mapping, setMapping] = useState(new Map<string, string>());
   const [properties, setProperties] = useState(new Map<string, string>());
+  const uploaded = useOwnItems("image_list").filter(({ phase }) => phase !== "uploading");
   const upload = useMutation({
-    mutationFn: (file: File) => uploadImage(file, { name: toObjectName(file.name), kind: "ova" }),
+    // An interrupted upload keeps its name, so that it resumes.
+    mutationFn: (file: File) =>
+      uploadImage(file, { name: freeName(toObjectName(file.name), uploaded), kind: "ova" }),
     onSuccess: ({ id }) => setImage(id),
   });
   const { vmware_tools, ...fields } = values;
@@ -204,6 +209,11 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
             value={properties}
             onChange={setProperties}
           />
+          {preview.error && sources.every((source) => mapping.get(source)) && (
+            <Notice tone="warning" title="The import would fail">
+              {preview.error.message}
+            </Notice>
+          )}
           <WarningList title="The import changes these settings" items={warnings.map(sentence)} />
         </>
       )}

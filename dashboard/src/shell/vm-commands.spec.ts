@@ -9,6 +9,8 @@ test("a command is an action followed by a name", () => {
   expect(parse("snap db")).toEqual({ labels: ["Take snapshot"], name: "db" });
   expect(parse("shut down")).toEqual({ labels: ["Shut down"], name: "" });
   expect(parse("start start")).toEqual({ labels: ["Start"], name: "start" });
+  expect(parse("stop app")).toEqual({ labels: ["Shut down"], name: "app" });
+  expect(parse("power on app")).toEqual({ labels: ["Start"], name: "app" });
   expect(parse("web")).toBeUndefined();
   expect(parse("")).toBeUndefined();
 });

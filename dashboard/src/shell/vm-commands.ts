@@ -6,6 +6,13 @@ import { searchMatcher } from "~/format/text";
 import { createStore } from "~/ui/store";
 
 const TARGETS_MAX = 4;
+/** Other names of actions. They count only when typed in full, so "st" does not also mean "stop". */
+const SYNONYMS: Record<string, string> = {
+  stop: "Shut down",
+  shutdown: "Shut down",
+  restart: "Reboot",
+  "power on": "Start",
+};
 
 /** The VMs to which a command without a name applies. */
 export const currentVms = createStore<Vm[]>([]);
@@ -22,7 +29,9 @@ export function parseVmCommand(search: string, labels: string[]) {
   const words = search.toLowerCase().split(/\s+/).filter(Boolean);
   for (let count = words.length; count > 0; count--) {
     const verb = words.slice(0, count);
-    const found = labels.filter((label) => namesLabel(verb, label));
+    const found = labels.filter(
+      (label) => namesLabel(verb, label) || label === SYNONYMS[verb.join(" ")],
+    );
     if (found.length > 0) return { labels: found, name: words.slice(count).join(" ") };
   }
   return undefined;

@@ -1,5 +1,5 @@
 import { api } from "~/api/client";
-import { hasCode } from "~/api/errors";
+import { describeError, hasCode } from "~/api/errors";
 import type { ImageCreate } from "~/api/generated/schema";
 import { createStore } from "~/ui/store";
 import { whilePageIsOpen } from "~/ui/unload-guard";
@@ -45,6 +45,11 @@ async function transfer(file: File, spec: ImageSpec, report: Report, signal: Abo
     // After a lost connection the host keeps its part, so that the same file resumes later.
     if (!hasCode(error, "unavailable", "timeout", "in_use"))
       await Promise.allSettled([api("image_delete", { image })]);
+    // The API advises converting the image, which helps only with a disk.
+    if (spec.kind === "ova" && hasCode(error, "image_unusable") && /\.(vmx|ovf)$/i.test(file.name))
+      throw new Error(
+        `${describeError(error).message} Select ${file.name} together with all other files in its folder.`,
+      );
     throw error;
   }
 }

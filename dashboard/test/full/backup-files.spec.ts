@@ -1,4 +1,4 @@
-import { mkdir, readFile, rename, writeFile } from "node:fs/promises";
+import { mkdir, readFile, rename, symlink, writeFile } from "node:fs/promises";
 import { randomBytes } from "node:crypto";
 import { join } from "node:path";
 import { expect, test } from "../support/fixtures";
@@ -59,6 +59,11 @@ test("a backup is browsed, and files and folders are downloaded", async ({
   // Node.js cannot delete the whole path.
   await rename(join(home, "b", deep, "c"), join(home, "c"));
   expect(failure).not.toBeNull();
+
+  await symlink("/nowhere", join(home, "ann/dangling"));
+  await page.goto(`/backups/${backup}/files?path=/simulated-root/home/ann/dangling`);
+  await ui.button("Download").click();
+  await expect(ui.card("Notifications")).toContainText("Download failed");
 
   for (const place of ["File systems", "simulated-data", "invoices"]) await ui.link(place).click();
   await expect(page.getByText("1000 of 1100 entries")).toBeVisible();

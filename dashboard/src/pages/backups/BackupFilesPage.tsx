@@ -2,12 +2,15 @@ import { DownloadIcon, FileIcon, FolderIcon, HardDriveIcon, LinkIcon } from "luc
 import { Fragment, useMemo } from "react";
 import { Link } from "wouter";
 import { navigate } from "wouter/use-browser-location";
+import { apiResponse } from "~/api/client";
 import type { BackupFile, BackupFileListing } from "~/api/generated/schema";
 import { apiUrl } from "~/api/operations";
 import { useApi } from "~/api/queries";
+import { downloadUrl } from "~/api/transfer";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
 import { controlColumn } from "~/components/columns";
+import { track } from "~/components/track";
 import { humanize } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { formatBytes } from "~/format/units";
@@ -104,6 +107,22 @@ function Downloads({ place, listing }: { place: Place; listing: BackupFileListin
     </a>
   );
   if (unreadable || kind === "other") return null;
+  if (listing.total == null && kind === "link") {
+    // The listing does not say whether the target exists, and a browser hides why a download fails.
+    const download = () =>
+      apiResponse("backup_file_download", input).then(
+        ({ body }) => {
+          void body?.cancel();
+          downloadUrl(apiUrl("backup_file_download", input), "");
+        },
+        (error: unknown) => track("Download", Promise.reject(error)),
+      );
+    return (
+      <Button icon={DownloadIcon} onClick={download}>
+        Download
+      </Button>
+    );
+  }
   if (listing.total == null) return link("Download", apiUrl("backup_file_download", input));
   // An archive stores a link, and does not follow it.
   if (kind === "link") return null;

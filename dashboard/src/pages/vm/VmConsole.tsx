@@ -2,6 +2,7 @@ import { LockIcon, MonitorOffIcon } from "lucide-react";
 import { lazy } from "react";
 import { useWhyNot } from "~/api/availability";
 import type { Vm, VmPhase } from "~/api/generated/schema";
+import { ConsoleLogButton } from "~/console/ConsoleLogButton";
 import { useUrlState } from "~/hooks/use-url-state";
 import { Segmented } from "~/ui/choice-fields";
 import { EmptyState } from "~/ui/placeholders";
@@ -28,8 +29,12 @@ export function VmConsole({ vm }: { vm: Vm }) {
     );
   if (!WITH_PROCESS.includes(vm.phase))
     return (
-      <EmptyState icon={MonitorOffIcon} title="The VM is not running">
-        The console connects as soon as the VM starts.
+      <EmptyState
+        icon={MonitorOffIcon}
+        title="The VM is not running"
+        action={<ConsoleLogButton vm={vm} />}
+      >
+        The console connects as soon as the VM starts. The log has its last serial output.
       </EmptyState>
     );
 

@@ -8,10 +8,12 @@ import {
   DownloadIcon,
   FolderIcon,
   LayoutTemplateIcon,
+  MonitorIcon,
   TagIcon,
   Trash2Icon,
 } from "lucide-react";
 import type { ComponentType } from "react";
+import { navigate } from "wouter/use-browser-location";
 import { reasonIn, useWhyNot, vmSubject } from "~/api/availability";
 import { apiResponse } from "~/api/client";
 import { describeError } from "~/api/errors";
@@ -33,6 +35,8 @@ import { VmDeleteForm } from "~/forms/vm-delete";
 import { VmMigrateForm } from "~/forms/vm-migrate";
 import { VmMoveForm } from "~/forms/vm-move";
 import { editSettingsAction } from "~/forms/vm-settings/VmSettingsSheet";
+import { paths } from "~/paths";
+import { mayLeavePage } from "~/ui/input-guard";
 import type { Batch } from "./apply-to-all";
 import { forAll, powerAction } from "./power-actions";
 import { DELETE, POWER_VERBS } from "./power-verbs";
@@ -48,6 +52,7 @@ const form = (Form: ComponentType<Batch>) => (batch: Batch) => ({ dialog: <Form 
 const sections = (sites: Site[]): Entry[][] => [
   POWER_VERBS.map((verb) => ({ one: (vm) => powerAction(vm, verb), many: forAll(verb) })),
   [
+    { one: consoleAction },
     { one: (vm) => editSettingsAction(vm) },
     { one: migrateAction, many: form(bulk.BulkMigrateForm) },
     { one: snapshotAction, many: form(bulk.BulkSnapshotForm) },
@@ -122,6 +127,13 @@ export const snapshotAction = (vm: Vm): Action => ({
   operation: "vm_snapshot_take",
   can: "snapshot",
   dialog: <SnapshotCreateForm vm={vm} />,
+});
+
+const consoleAction = (vm: Vm): Action => ({
+  label: "Open console",
+  icon: MonitorIcon,
+  operation: "vm_serial",
+  run: () => mayLeavePage() && navigate(paths.vm(vm.id, "console")),
 });
 
 const tagAction = (vm: Vm): Action => ({
