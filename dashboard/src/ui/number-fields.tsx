@@ -42,7 +42,8 @@ export function OptionalNumberField({
           placeholder={placeholder}
           disabled={disabled}
           value={draft ?? (value == null ? "" : value / scale)}
-          onBlur={() => draft && setDraft(undefined)}
+          // A refused entry stays as typed, or 2.5 would silently become 3.
+          onBlur={({ target }) => draft && target.validity.valid && setDraft(undefined)}
           onChange={({ target }) => {
             setDraft(target.value);
             onChange(target.value === "" ? null : Math.round(target.valueAsNumber * scale));

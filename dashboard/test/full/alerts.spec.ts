@@ -47,3 +47,11 @@ test("a threshold is changed and restored", async ({ ui }) => {
     await expect(ui.row("Pool nearly full")).toContainText(shown);
   }
 });
+
+test("a fractional threshold is refused instead of rounded", async ({ ui }) => {
+  await ui.button("Create rule").click();
+  await ui.fill({ Warning: "2.5", Name: "fraction" });
+  await ui.button("Save", ui.dialog).click();
+  await expect(ui.dialog.getByLabel("Warning")).toHaveValue("2.5");
+  await expect(ui.dialog.getByLabel("Warning")).toBeFocused();
+});

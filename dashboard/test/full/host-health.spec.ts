@@ -73,6 +73,9 @@ test("a failed power supply appears on the Health tab", async ({ page, ui, clust
   });
   await expect(ui.card("BMC event log")).toContainText("Uncorrectable ECC", { timeout: 60_000 });
   await expect(ui.card("Hardware health")).toContainText("PS2 Status", { timeout: 60_000 });
+  await page.goto("/hosts");
+  await expect(ui.row("dev-1").getByRole("img", { name: /dev-1/ })).toBeVisible();
+  await page.goto("/hosts/dev-1/health");
   await ui.expectAccessible();
   await writeFile(faults, "");
 });

@@ -20,3 +20,19 @@ test("a laptop shows the whole labels of the main tables", async ({ page, ui, ap
     expect.soft(await ui.cutCells(), path).toEqual([]);
   }
 });
+
+test("a laptop shows whole tags, SCSI addresses and findings", async ({ page, ui, api }) => {
+  const disks = [
+    { ...(await api.createDisk("erp-root")), bus: "pvscsi" as const, read_only: true },
+  ];
+  await api.runVm("erp", { disks, tags: ["env:production", "team:finance"] });
+  for (const [path, text] of Object.entries({
+    "/vms": "erp",
+    "/vms?risk=no_ha": "erp",
+    "/vms/erp/hardware": "erp-root",
+  })) {
+    await page.goto(path);
+    await expect(ui.row(text)).toBeVisible();
+    expect.soft(await ui.cutCells(), path).toEqual([]);
+  }
+});

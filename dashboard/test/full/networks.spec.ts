@@ -17,6 +17,9 @@ test("a NAT network gets a reservation, a port forward and a VPN", async ({ page
   await ui.button("Add port forward").click();
   await ui.submit("Add", { Name: "ssh", "Guest address": "10.3.0.9" });
   await expect(ui.row("ssh")).toContainText("10.3.0.9:22");
+  await ui.choose("ssh", "Edit");
+  await ui.submit("Save", { "Guest port": "2022" });
+  await expect(ui.row("ssh")).toContainText("10.3.0.9:2022");
   await ui.button("Enable VPN").click();
   await ui.submit("Save", { "Client subnet": "10.99.0.0/24" });
   await ui.button("Add client").click();

@@ -1,5 +1,7 @@
 // "Completed" appears only if the result holds.
 
+import { rm } from "node:fs/promises";
+import { join } from "node:path";
 import { expect, test } from "../support/fixtures";
 
 test.use({ clusterFlags: "--hosts=3 --vms=0" });
@@ -72,4 +74,26 @@ test("Add target keeps its input, and reports an empty existing repository", asy
   await ui.submit("Add", { Export: "/srv/odl", Passphrase: PASSPHRASE });
   await expect(ui.card("Notifications")).toContainText("it has no VM backups");
   await api.call("backup_target_delete", { target: "found" });
+});
+
+test("a broken target and its schedule show the failed backups", async ({
+  page,
+  ui,
+  api,
+  cluster,
+}) => {
+  const name = "broken";
+  await api.createVm("unlucky", { disks: [await api.createDisk("unlucky-root")] });
+  const location = { nfs: { server: "127.0.0.1", export: "/srv/broken" } };
+  await api.call("backup_target_create", { body: { name, location, passphrase: PASSPHRASE } });
+  const timing = { interval: { minutes: 10080 } };
+  await api.call("backup_schedule_create", {
+    body: { name: "weekly", target: name, vms: ["unlucky"], timing },
+  });
+  await rm(join(cluster.dir, "exports/backups/srv/broken"), { recursive: true });
+  await api.call("backup_schedule_run", { schedule: "weekly" });
+  await page.goto("/backups/schedules");
+  await expect.soft(ui.row("weekly")).toContainText("1 backup failed");
+  await ui.link("Targets").click();
+  await expect(ui.row(name)).toContainText("Last backup failed");
 });

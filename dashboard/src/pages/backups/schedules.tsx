@@ -1,7 +1,7 @@
 import { CalendarClockIcon, PencilIcon, PlayIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { BackupSchedule } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { useApi, useItems } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { ObjectList } from "~/components/ObjectList";
 import { PhaseStatus } from "~/components/PhaseStatus";
@@ -10,8 +10,9 @@ import type { Action } from "~/components/actions";
 import { menuColumn, nameColumn, textColumn } from "~/components/columns";
 import { track } from "~/components/track";
 import { describeRetention, describeTiming } from "~/format/schedules";
-import { sentence } from "~/format/text";
+import { plural, sentence } from "~/format/text";
 import { BackupAgeLimitForm, BackupScheduleForm } from "~/forms/backup-schedule-edit";
+import { Status } from "~/ui/Status";
 import type { Column } from "~/ui/Table";
 import { TargetName } from "./backup-columns";
 
@@ -30,7 +31,7 @@ export const runColumns: Column<Pick<BackupSchedule, "last_run_at" | "next_run_a
 ];
 
 const columns: Column<BackupSchedule>[] = [
-  nameColumn,
+  { ...nameColumn, kind: "wrap", cell: (schedule) => <ScheduleName {...schedule} /> },
   { header: "Runs", kind: "wrap", width: "20%", cell: ({ spec }) => describeTiming(spec) },
   textColumn("VMs", ({ selected_vms }) => selected_vms.length, 80),
   textColumn("Waiting", ({ waiting_vms }) => waiting_vms?.length ?? 0, 80),
@@ -60,6 +61,22 @@ export function ScheduleList() {
       columns={columns}
       empty="A schedule backs up VMs by name, tag or project, and deletes their expired backups."
     />
+  );
+}
+
+function ScheduleName({ id, name, last_run_at }: BackupSchedule) {
+  const failed = useItems("vm_backup_list").filter(
+    (it) => it.schedule === id && it.phase === "failed" && it.created_at >= (last_run_at ?? 0),
+  );
+  return (
+    <>
+      <strong>{name}</strong>
+      {failed.length > 0 && (
+        <div>
+          <Status tone="danger">{plural(failed.length, "backup")} failed</Status>
+        </div>
+      )}
+    </>
   );
 }
 

@@ -1,9 +1,10 @@
 import { DatabaseBackupIcon, EraserIcon, PencilIcon, RefreshCwIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { BackupLocation, BackupTarget } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { useApi, useItems } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { ObjectList } from "~/components/ObjectList";
+import { PhaseStatus } from "~/components/PhaseStatus";
 import { RelativeTime } from "~/components/RelativeTime";
 import type { Action } from "~/components/actions";
 import { menuColumn, nameColumn, phaseColumn, textColumn } from "~/components/columns";
@@ -12,11 +13,12 @@ import { track } from "~/components/track";
 import { plural, sentence } from "~/format/text";
 import { variantName } from "~/format/variants";
 import { BackupTargetForm } from "~/forms/backup-target-edit";
+import { Status } from "~/ui/Status";
 import type { Column } from "~/ui/Table";
 
 const columns: Column<BackupTarget>[] = [
   { ...nameColumn, width: "15%" },
-  phaseColumn,
+  { ...phaseColumn, width: 170, cell: (target) => <TargetStatus {...target} /> },
   textColumn("Type", ({ location }) => ("nfs" in location ? "NFS" : "S3"), 80),
   textColumn("Location", ({ location }) => address(location)),
   { header: "Options", kind: "wrap", width: 210, cell: describeOptions },
@@ -50,6 +52,19 @@ export function TargetList() {
         empty="Add an NFS export or an S3 bucket. The backups that it already holds are imported."
       />
     </>
+  );
+}
+
+/** A target that has become unusable stays ready until it is scanned. */
+function TargetStatus({ id, phase }: BackupTarget) {
+  const last = useItems("vm_backup_list").find(
+    (it) => it.target === id && ["ready", "failed"].includes(it.phase),
+  );
+  if (phase !== "ready" || last?.phase !== "failed") return <PhaseStatus phase={phase} />;
+  return (
+    <span title={sentence(last.condition?.cause ?? "")}>
+      <Status tone="danger">Last backup failed</Status>
+    </span>
   );
 }
 

@@ -1,6 +1,9 @@
+import { TriangleAlertIcon } from "lucide-react";
 import type { Host } from "~/api/generated/schema";
+import { POLLED, useApi } from "~/api/queries";
 import { hostPhase, PhaseStatus } from "~/components/PhaseStatus";
 import { linkColumn } from "~/components/columns";
+import { sentence } from "~/format/text";
 import { paths } from "~/paths";
 import { Meter } from "~/ui/Meter";
 import type { Column } from "~/ui/Table";
@@ -10,9 +13,29 @@ export const hostNameColumn = linkColumn(paths.host);
 export const hostStatusColumn: Column<Host> = {
   header: "Status",
   width: 140,
-  cell: (host) => <PhaseStatus phase={hostPhase(host)} />,
+  cell: (host) => <HostStatus host={host} />,
   sortKey: hostPhase,
 };
+
+/** A host with a failed part is still up, so its most severe alert is shown too. */
+function HostStatus({ host }: { host: Host }) {
+  const alert = useApi("alert_list", {}, POLLED).data?.items.find(
+    ({ object }) => object === host.id,
+  );
+  const message = alert && sentence(alert.message);
+  return (
+    <span className="row" title={message}>
+      <PhaseStatus phase={hostPhase(host)} />
+      {alert && (
+        <TriangleAlertIcon
+          role="img"
+          aria-label={message}
+          data-tone={alert.severity === "critical" ? "danger" : "warning"}
+        />
+      )}
+    </span>
+  );
+}
 
 /** RAM plus the memory tier, in MiB. */
 export const memoryCapacity = (host: Host) => host.inventory.memory + (host.memory_tier?.size ?? 0);

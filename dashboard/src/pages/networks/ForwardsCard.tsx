@@ -1,3 +1,4 @@
+import { PencilIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { PortForward } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
@@ -27,7 +28,15 @@ export function ForwardsCard({ network }: { network: string }) {
       ({ host_port, protocol = "tcp" }) => `${protocol.toUpperCase()} ${host_port}`,
     ),
     textColumn("Destination", ({ address, port }) => `${address}:${port}`),
-    menuColumn((forward) => [remove(forward)]),
+    menuColumn((forward) => [
+      {
+        label: "Edit",
+        icon: PencilIcon,
+        operation: "network_forward_update",
+        dialog: <ForwardForm {...{ network, forward }} />,
+      },
+      remove(forward),
+    ]),
   ];
   return (
     <ListCard
@@ -44,21 +53,26 @@ export function ForwardsCard({ network }: { network: string }) {
   );
 }
 
-function ForwardForm({ network }: { network: string }) {
-  const { values, bind } = useForm<Required<PortForward>>({
+function ForwardForm({ network, forward }: { network: string; forward?: PortForward }) {
+  const { values, changes, bind } = useForm<Required<PortForward>>({
     name: "",
     protocol: "tcp",
     host_port: 2222,
     address: "",
     port: 22,
+    ...forward,
   });
   return (
     <FormDialog
-      title="Add port forward"
-      submit="Add"
-      onSubmit={() => api("network_forward_create", { network, body: values })}
+      title={forward ? `Edit ${forward.name}` : "Add port forward"}
+      submit={forward ? "Save" : "Add"}
+      onSubmit={() =>
+        forward
+          ? api("network_forward_update", { network, forward: forward.name, body: changes })
+          : api("network_forward_create", { network, body: values })
+      }
     >
-      <NameField {...bind("name")} />
+      {!forward && <NameField {...bind("name")} />}
       <FieldRow>
         <SelectField label="Protocol" choices={{ tcp: "TCP", udp: "UDP" }} {...bind("protocol")} />
         <NumberField label="Host port" max={65535} {...bind("host_port")} />

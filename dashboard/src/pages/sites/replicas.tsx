@@ -20,6 +20,14 @@ import { Status, type Tone } from "~/ui/Status";
 import { type Column, Table } from "~/ui/Table";
 import { UnsupportedCard } from "./UnsupportedCard";
 
+const listColumn = (
+  header: string,
+  names: (replica: Replica) => string[] | null | undefined,
+): Column<Replica> => ({
+  ...textColumn(header, (replica: Replica) => [...new Set(names(replica))].join(", ") || null, 100),
+  kind: "wrap",
+});
+
 const columns = (plans: RecoveryPlan[]): Column<Replica>[] => [
   {
     ...nameColumn,
@@ -50,8 +58,8 @@ const columns = (plans: RecoveryPlan[]): Column<Replica>[] => [
     cell: ({ lag_seconds: lag, rpo_minutes }) =>
       `${lag == null ? "–" : formatUptime(lag)} / ${formatUptime(rpo_minutes * 60)}`,
   },
-  textColumn("Networks", ({ uses }) => [...new Set(uses?.networks)].join(", "), 105),
-  textColumn("Pools", ({ uses }) => uses && [...new Set(uses.pools ?? ["Local"])].join(", "), 95),
+  listColumn("Networks", ({ uses }) => uses?.networks),
+  listColumn("Pools", ({ uses }) => uses && (uses.pools ?? ["Local"])),
   menuColumn(replicaActions),
 ];
 

@@ -32,6 +32,7 @@ export function DisksCard({ vm }: { vm: Vm }) {
     volumeLocationColumn,
     {
       header: "Bus",
+      kind: "wrap",
       cell: ({ disk }) => formatBus(disk) + (disk.read_only ? ", read-only" : ""),
     },
     {

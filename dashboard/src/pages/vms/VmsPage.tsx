@@ -80,7 +80,7 @@ function VmTable({ vms }: { vms: Vm[] }) {
   const columns = useMemo(() => {
     const value = (vm: Vm) => sentence(risks.get(vm.id)?.message ?? "");
     const cell = (vm: Vm) => <span title={value(vm)}>{value(vm)}</span>;
-    const finding: VmColumn = { header: "Finding", width: 400, value, cell };
+    const finding: VmColumn = { header: "Finding", kind: "wrap", width: 400, value, cell };
     return risk.value ? [...chosen.slice(0, 1), finding, ...chosen.slice(1)] : chosen;
   }, [chosen, risk.value, risks]);
   const allColumns = useAllVmColumns();

@@ -90,6 +90,7 @@ export function useAllVmColumns() {
       textColumn("MAC address", (vm) => vm.nics.map((nic) => nic.mac).join(", ") || null, 150),
       {
         header: "Tags",
+        kind: "wrap",
         width: "10%",
         cell: (vm) => (
           <span title={tags(vm)}>
