@@ -45,7 +45,7 @@ $(NODE_MODULES): dashboard/package.json dashboard/package-lock.json
 	$(NPM) ci --include=dev --ignore-scripts --no-audit --no-fund
 
 # Directories are prerequisites too, so that deleting a source file causes a rebuild.
-dashboard/dist/index.html: $(NODE_MODULES) api/openapi.json $(shell find $(wildcard $(addprefix dashboard/,src public scripts index.html vite.config.* tsconfig*)) -name generated -prune -o -print)
+dashboard/dist/index.html: $(NODE_MODULES) api/openapi.json docs/reference/alerts.md $(shell find $(wildcard $(addprefix dashboard/,src public scripts index.html vite.config.* tsconfig*)) -name generated -prune -o -print)
 	$(NPM) run build
 
 # The manual is part of the images, and new images discard the recorded results of appliance tests.
