@@ -13,7 +13,7 @@ use anyhow::{Context, Result};
 use super::Stage;
 use super::listing::{Binary, Test};
 use super::report::{self, Outcome, TestResult};
-use super::table::{SmallestTier, Table};
+use super::table::{Declaration, SmallestTier, Table};
 use crate::bochs::host::Host;
 use crate::bochs::{Cpu, appliance};
 
@@ -39,7 +39,11 @@ pub(super) fn tests(table: &Table, built: &[Test], is_proof: bool) -> Result<Vec
         }),
         name: name.to_owned(),
         is_in_tier,
-        declared: table.declaration(BINARY, name),
+        // The stage is a group of its own.
+        declared: Declaration {
+            group: None,
+            ..table.declaration(BINARY, name)
+        },
     };
     let mut tests = Vec::new();
     for host in table.binaries().filter_map(|it| it.strip_prefix(PREFIX)) {

@@ -67,7 +67,11 @@ fn every_tier_lists_tests_and_every_benchmark_in_the_manual_selects_one() {
         let is_in_tier = |name: &str| has(name, |it| it.is_in_tier && it.stage != Stage::Browser);
         assert!(is_in_tier(""), "{tier:?} has no tests");
         match tier {
-            Tier::Check | Tier::Short | Tier::Prove => {}
+            Tier::Check | Tier::Short => {}
+            Tier::Prove => {
+                let intel = super::intel::tests(&table, &tests, true).unwrap();
+                super::proof::groups(&table.groups, &[&tests[..], &intel].concat(), 0).unwrap();
+            }
             Tier::Full => {
                 check(r"\b(figures_\w+)", &|name| has(name, |_| true));
                 check(r"make (?:test|quick)\s+ONLY=([\w:]+)", &|name| {
