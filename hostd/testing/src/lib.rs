@@ -3,6 +3,9 @@
 //! This crate depends on none of ours, so that a test of `hostd-state` does not wait for `hostd` to
 //! compile. The cluster fixture needs the daemon, and is `hostd_dev::DevCluster`.
 
+// A helper of a test fails it by panicking.
+#![allow(clippy::panic, clippy::unwrap_used)]
+
 pub mod ports;
 mod random;
 mod wait;
