@@ -347,9 +347,13 @@ pub struct VmImport {
     /// Target host. Default: automatic placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
-    /// Pool for the volumes. Default: the local storage of the VM's host.
+    /// Pool for the volumes. Default: the only shared pool, or local storage if there is none. With
+    /// several shared pools, `pool` or `local` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Use the local storage of the VM's host, even if the cluster has a shared pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local: bool,
     /// Name of the VM in the OVA. Required if the OVA has several VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_vm: Option<String>,
@@ -383,7 +387,8 @@ pub struct VmImport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rtc_offset_seconds: Option<i64>,
     /// Whether the NICs get anti-spoofing. It stops DHCP servers, router advertisements and other
-    /// source MAC addresses, which VRRP, CARP and bonds use. Default: true.
+    /// source MAC addresses, which VRRP, CARP and bonds use. Default: false. Required if a
+    /// network is shared with other projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anti_spoofing: Option<bool>,
     /// Leave `vmware_tools` off and import no guestinfo. By default, the setting is turned on if
@@ -416,6 +421,7 @@ impl VmImport {
             os: None,
             host: None,
             pool: None,
+            local: false,
             source_vm: None,
             configuration: None,
             properties: BTreeMap::new(),

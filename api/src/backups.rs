@@ -58,7 +58,8 @@ pub struct VmRestore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Name>,
     /// Replace the disks, virtual hardware, UEFI variables and TPM state of the original VM, which
-    /// must be stopped and have no snapshots. The VM changes only after all data has been restored.
+    /// must be stopped. The VM changes only after all data has been restored. Its NICs keep their
+    /// present security settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub in_place: bool,
     /// In place: delete the replaced volumes. By default they are detached and kept.
@@ -74,7 +75,8 @@ pub struct VmRestore {
     /// Restore the volumes to the local storage of the VM's host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local: bool,
-    /// Maps the backup's `networks` to networks of this cluster. Default: the same names.
+    /// Maps the backup's `networks` to networks of this cluster. Default: the same names. While the
+    /// original VM exists, the unmapped NICs of a new VM are disconnected.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, Ref>,
     /// New VM: keep the MAC addresses, SMBIOS UUID, static IP addresses and cloud-init instance ID.
@@ -146,7 +148,8 @@ pub struct BackupDiskRestore {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupDiskAttach {
-    /// A running or stopped VM in the backup's project. Requires `vm_configure` on it.
+    /// A VM in the backup's project. Requires `vm_configure` on it. The VM that the backup was made
+    /// of must be running, and loses the disk at its next boot.
     pub vm: Ref,
     /// Position in the backup's `disks`. Default: 0.
     #[serde(default)]

@@ -36,7 +36,7 @@ pub enum ErrorCode {
     Exhausted,
     /// A volume or image is not ready yet.
     NotReady,
-    /// Stopping the host now would make a replicated pool unavailable. Retry once it has recovered.
+    /// Stopping the host now would end the quorum, or make a replicated pool unavailable.
     UnsafeToStop,
     /// The upload does not have the expected checksum or size.
     ChecksumMismatch,
@@ -54,7 +54,7 @@ pub enum ErrorCode {
     NotInstalled,
     /// The endpoint is not available in the host's current mode.
     WrongMode,
-    /// Consent to erase the disk is missing or names another disk.
+    /// The request would erase a disk or end a protection, and does not say that this is meant.
     ConsentRequired,
     /// Events before this revision are gone: list again.
     Gone,

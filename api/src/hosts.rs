@@ -246,3 +246,11 @@ pub struct HostRename {
     /// New name, unique among hosts.
     pub name: Name,
 }
+
+/// Request to approve a pending host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HostApproval {
+    /// The verification code, read from the host's own console. Case and hyphens are ignored.
+    pub code: String,
+}

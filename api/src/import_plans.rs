@@ -73,9 +73,13 @@ pub struct ImportMappings {
     /// Pools by the name of the source's datastore.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub datastores: BTreeMap<String, Ref>,
-    /// Pool for disks that `datastores` does not map. Default: the local storage of the VM's host.
+    /// Pool for disks that `datastores` does not map. Default: the only shared pool, or local
+    /// storage if there is none. With several shared pools, `pool` or `local` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Use local storage for those disks, even if the cluster has a shared pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local: bool,
     /// Projects by the source's folder, written as in the selection. The innermost folder applies.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub folders: BTreeMap<String, Ref>,
@@ -160,11 +164,12 @@ pub struct ImportPlanCreate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_interval_seconds: Option<u32>,
     /// In `instant` mode, fail a VM whose source cannot be protected by a snapshot. Otherwise the
-    /// VM starts with a warning and an alert.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub require_snapshot: bool,
+    /// VM starts with a warning and an alert. Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_snapshot: Option<bool>,
     /// Whether the NICs get anti-spoofing. It stops DHCP servers, router advertisements and other
-    /// source MAC addresses, which VRRP, CARP and bonds use. Default: true.
+    /// source MAC addresses, which VRRP, CARP and bonds use. Default: false. Required if a
+    /// network is shared with other projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anti_spoofing: Option<bool>,
     /// Generate new MAC addresses, UUIDs and serial numbers, so that a VM can run beside its
@@ -194,7 +199,7 @@ impl ImportPlanCreate {
             bandwidth_mib_per_second: None,
             skip_blocked: false,
             sync_interval_seconds: None,
-            require_snapshot: false,
+            require_snapshot: None,
             anti_spoofing: None,
             new_identity: false,
             no_vmware_tools: false,

@@ -34,6 +34,7 @@ pub mod cluster_update;
 pub mod condition;
 pub mod configuration_backups;
 pub mod contention;
+pub mod costs;
 pub mod email;
 pub mod encryption;
 pub mod events;

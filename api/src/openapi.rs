@@ -183,6 +183,13 @@ fn parameters(endpoint: &Info) -> Vec<Value> {
             "schema": { "type": "string" },
         }));
     }
+    if crate::costs::GUARDED.contains(&endpoint.name) {
+        all.push(json!({
+            "name": crate::costs::ACCEPT_RISK_HEADER, "in": "header", "required": false,
+            "description": "Set to 1 to continue even if the request ends a protection or endangers a guest.",
+            "schema": { "type": "string" },
+        }));
+    }
     if endpoint.keyed() {
         all.push(json!({
             "name": "Idempotency-Key", "in": "header", "required": false,

@@ -120,6 +120,10 @@ pub struct RecoveryStart {
     /// Failover: first shut the VMs down at the other site, and receive their last changes.
     #[serde(default)]
     pub planned: bool,
+    /// Failover: accept the loss of the latest writes although the other site answers. Without
+    /// `planned`, `at` or this option, such a failover is refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unplanned: bool,
     /// Test: keep the test VMs until a cleanup is requested.
     #[serde(default)]
     pub keep: bool,

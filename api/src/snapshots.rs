@@ -77,8 +77,13 @@ pub struct SnapshotUpdate {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SnapshotRevert {
-    /// Restore the virtual hardware. A memory snapshot implies this option.
-    pub hardware: bool,
+    /// Restore the virtual hardware. A memory snapshot implies this option. Default: true if the
+    /// caller has `vm_configure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hardware: Option<bool>,
+    /// Ignore the memory of a memory snapshot. The guest boots as after a power failure.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub discard_memory: bool,
     /// Restore the NICs' security groups, anti-spoofing and declared addresses. Implies `hardware`.
     pub security_groups: bool,
 }

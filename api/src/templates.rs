@@ -63,9 +63,13 @@ pub struct TemplateDeploy {
     /// Target host. Default: automatic placement of each VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
-    /// Shared pool for the volumes. Default: the host's local storage.
+    /// Pool for the volumes. Default: the only shared pool, or local storage if there is none. With
+    /// several shared pools, `pool` or `local` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Use the local storage of each VM's host, even if the cluster has a shared pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local: bool,
     /// Clone type. Default: `linked`, or `full` with a warning if the pool has no linked clones.
     #[serde(default, rename = "clone", skip_serializing_if = "Option::is_none")]
     pub cloning: Option<Cloning>,
@@ -94,6 +98,7 @@ impl TemplateDeploy {
             first_number: None,
             host: None,
             pool: None,
+            local: false,
             cloning: None,
             disk_size: None,
             cloud_init: None,

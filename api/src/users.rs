@@ -102,7 +102,9 @@ pub struct SessionCreate {
 pub struct TokenCreate {
     /// Label describing the token's purpose.
     pub name: Name,
-    /// Role of the token. Cannot exceed the caller's role.
+    /// Role of the token. Cannot exceed the caller's role. Default: `none`, which leaves the token
+    /// only its owner's grants.
+    #[serde(default = "no_role")]
     pub role: Role,
     /// Lifetime in days, 1 to 3650. A token that is created with an API token expires no later than
     /// that token.
@@ -215,8 +217,13 @@ pub struct UserCreate {
     pub name: Name,
     /// Password, at least 10 characters.
     pub password: Secret,
-    /// Role.
+    /// Role in the whole cluster. Default: `none`, so that the user has only what is granted.
+    #[serde(default = "no_role")]
     pub role: Role,
+}
+
+fn no_role() -> Role {
+    Role::None
 }
 
 /// Request to update a user. Omitted fields are unchanged.

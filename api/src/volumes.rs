@@ -30,9 +30,13 @@ pub struct VolumeCreate {
     /// placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
-    /// Shared pool in which to create the volume. Default: the host's local storage.
+    /// Pool for the volume. Default: that of the first disk of `for_vm`, or else the only shared
+    /// pool, or local storage if there is none. With several, `pool` or `local` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<Ref>,
+    /// Use the host's local storage, even if the cluster has a shared pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub local: bool,
     /// Volume type.
     #[serde(default, skip_serializing_if = "VolumeKind::is_disk")]
     pub kind: VolumeKind,
@@ -41,7 +45,7 @@ pub struct VolumeCreate {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_vm: Option<Ref>,
     /// Encrypts the volume. It is also encrypted if its pool or project requires that, or if its
-    /// image is encrypted.
+    /// image or all disks of `for_vm` are encrypted.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]
     pub encrypted: bool,
 }
@@ -56,6 +60,7 @@ impl VolumeCreate {
             cloning: Cloning::Full,
             host: None,
             pool: None,
+            local: false,
             kind: VolumeKind::Disk,
             for_vm: None,
             encrypted: false,

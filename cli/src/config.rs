@@ -39,9 +39,14 @@ pub(crate) struct Appliance {
     pub(crate) token: Secret,
 }
 
-/// The saved login selected by `--appliance` (`None` is the most recent), and `--project`.
+/// The saved login selected by `--appliance` (`None` is the most recent), `--project` and
+/// `--accept-risk`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Profile<'a>(pub(crate) Option<&'a str>, pub(crate) Option<&'a Ref>);
+pub(crate) struct Profile<'a>(
+    pub(crate) Option<&'a str>,
+    pub(crate) Option<&'a Ref>,
+    pub(crate) bool,
+);
 
 impl Profile<'_> {
     pub(crate) fn client(self) -> Result<Client, Failure> {
@@ -49,7 +54,7 @@ impl Profile<'_> {
             .appliance(self.0)?
             .1
             .client()
-            .map(|client| client.with_project(self.1.cloned()))
+            .map(|client| client.with_project(self.1.cloned()).accepting_risk(self.2))
     }
 }
 

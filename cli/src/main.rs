@@ -11,6 +11,7 @@ mod commands;
 mod config;
 mod csv;
 mod download;
+mod dry_run;
 mod failure;
 mod limits;
 mod names;

@@ -162,6 +162,15 @@ pub(crate) fn confirm_on_terminal(question: &str) -> Result<(), Failure> {
     }
 }
 
+/// Asks for a value that `flag` has not given. Fails without a terminal.
+pub(crate) fn answer(label: &str, flag: &str) -> Result<String, Failure> {
+    if !std::io::stdin().is_terminal() {
+        return Err(Failure::Usage(format!("specify {flag}")));
+    }
+    eprint!("{label}: ");
+    line()
+}
+
 /// Fails unless `yes` is set or the user agrees.
 pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes || confirmed(question)? {

@@ -145,6 +145,7 @@ async fn client(cluster: Cluster, host: HostId, rounds: usize) -> anyhow::Result
                 pool: None,
                 kind: Default::default(),
                 for_vm: None,
+                local: false,
                 encrypted: false,
             },
         };

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use api::client::Client;
-use api::hosts::{Host, HostPhase, Voting};
+use api::hosts::{Host, HostApproval, HostPhase, Voting};
 use api::images::ImageKind;
 use api::joining::{Invitation, JoinTokenCreate};
 use api::names::Name;
@@ -122,7 +122,7 @@ async fn approve(api: &Client, joins: &Appliance) -> Result<()> {
         Ok(Some(()))
     })
     .await?;
-    api.host_approve(waits.id).await?;
+    api.host_approve(waits.id, &HostApproval { code }).await?;
     Ok(())
 }
 

@@ -52,7 +52,7 @@ pub fn demonstration(name: &str) -> Result<VmCreate> {
     Ok(VmCreate::new(name.parse()?, Mib(256), boot))
 }
 
-/// The same with a disk of its own and a NIC on the lab's network.
+/// The same with a local disk of its own and a NIC on the lab's network.
 pub async fn demonstration_with_disk(api: &Client, name: &str) -> Result<VmCreate> {
     demonstration_in_pool(api, name, None).await
 }
@@ -64,6 +64,8 @@ pub async fn demonstration_in_pool(
     pool: Option<&str>,
 ) -> Result<VmCreate> {
     let volume = format!("{name}-data");
+    // Tests of an update also call this on a released host, which does not know the field.
+    let local = pool.is_none() && !api.pool_list().await?.items.is_empty();
     let request = VolumeCreate {
         name: volume.parse()?,
         size: Mib(64),
@@ -71,6 +73,7 @@ pub async fn demonstration_in_pool(
         cloning: Default::default(),
         host: None,
         pool: pool.map(str::parse).transpose()?,
+        local,
         kind: Default::default(),
         for_vm: None,
         encrypted: false,

@@ -20,6 +20,7 @@ pub(super) fn of(schema: &str, unknown: &str) -> Option<Value> {
         "DatastoreAccess" => "fencing",
         "DiskBus" => "scsi",
         "DiskStatus" => "unknown",
+        "EffectKind" => "endangers",
         "EvacuationMethod" => "blocked",
         "ExportPhase" | "MigrationPhase" => "preparing",
         "FailureDomain" => "host",

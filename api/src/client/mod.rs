@@ -129,6 +129,7 @@ pub struct Client {
     connections: Arc<Connections>,
     token: Option<Secret>,
     project: Option<Ref>,
+    accepts_risk: bool,
     reply_within: Duration,
     report_unknown: fn(&[Unknown]),
 }
@@ -164,6 +165,7 @@ impl Client {
             connections: Arc::new(Connections::new(dial)),
             token: None,
             project: None,
+            accepts_risk: false,
             reply_within: Duration::from_secs(75),
             report_unknown: |_| {},
         }
@@ -178,6 +180,12 @@ impl Client {
     /// Selects the project in which requests create objects, resolve names and list.
     pub fn with_project(mut self, project: impl Into<Option<Ref>>) -> Self {
         self.project = project.into();
+        self
+    }
+
+    /// Consents to requests that end a protection or endanger a guest.
+    pub fn accepting_risk(mut self, accepts: bool) -> Self {
+        self.accepts_risk = accepts;
         self
     }
 
@@ -286,6 +294,9 @@ impl Client {
         }
         if let Some(project) = self.project_header() {
             request = request.header(PROJECT_HEADER, project);
+        }
+        if self.accepts_risk {
+            request = request.header(crate::costs::ACCEPT_RISK_HEADER, "1");
         }
         Ok(request)
     }

@@ -114,6 +114,9 @@ pub(crate) struct Options {
         help_heading = "Global options"
     )]
     project: Option<api::names::Ref>,
+    /// Continue even if the request ends a protection, such as HA or scheduled backups
+    #[arg(long, global = true, help_heading = "Global options")]
+    accept_risk: bool,
     #[command(subcommand)]
     command: Command,
 }
@@ -309,7 +312,11 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
 
 pub(crate) async fn run(options: Options) -> Result<(), Failure> {
     let output = Output(options.output);
-    let profile = Profile(options.appliance.as_deref(), options.project.as_ref());
+    let profile = Profile(
+        options.appliance.as_deref(),
+        options.project.as_ref(),
+        options.accept_risk,
+    );
     match options.command {
         Command::Setup(setup) => session::setup(setup, output).await,
         Command::Login(login) => session::login(login, output).await,

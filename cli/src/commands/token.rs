@@ -26,8 +26,8 @@ pub(super) enum Command {
     Create {
         /// Name that describes the token's purpose
         name: Name,
-        /// Role of the token; cannot exceed your own
-        #[arg(long, default_value = "viewer")]
+        /// Role of the token; cannot exceed your own; with `none`, it has only your grants
+        #[arg(long, default_value = "none")]
         role: Role,
         /// Days until the token expires; at most as long as the API token in use
         #[arg(long, default_value = "90")]
@@ -117,6 +117,9 @@ pub(super) async fn run(
             renewable,
         } => {
             let role = role.into();
+            if role == api::users::Role::None {
+                note("the token has only your grants; use --role for access to the whole cluster");
+            }
             let created = client
                 .token_create(&TokenCreate { name, role, days })
                 .await?;

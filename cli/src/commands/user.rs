@@ -24,8 +24,8 @@ pub(super) enum Command {
     Create {
         /// Name of the new user
         name: Name,
-        /// Role of the new user
-        #[arg(long, default_value = "viewer")]
+        /// Role in the whole cluster; with `none`, the user has only what `lqx grant` gives
+        #[arg(long, default_value = "none")]
         role: Role,
         /// Read the password from standard input instead of LQX_NEW_PASSWORD or a prompt
         #[arg(long)]

@@ -113,9 +113,12 @@ pub(super) struct Create {
     /// Encrypt the volume, even if its pool and project do not require that
     #[arg(long, conflicts_with = "folder")]
     encrypted: bool,
-    /// Pool to store the volume in [default: the host's local storage]
+    /// Pool to store the volume in [default: the only shared pool, or local storage without one]
     #[arg(long)]
     pool: Option<Ref>,
+    /// Use the host's local storage, which has no HA
+    #[arg(long, conflicts_with = "pool")]
+    local: bool,
     /// Host to create the volume on [default: automatic placement]
     #[arg(long)]
     host: Option<Ref>,
@@ -272,6 +275,7 @@ async fn create(client: &Client, options: Create, output: Output) -> Result<(), 
         },
         host: options.host,
         pool: options.pool,
+        local: options.local,
         kind: match options.folder {
             true => VolumeKind::Folder,
             false => VolumeKind::Disk,

@@ -5,9 +5,13 @@ use std::time::Duration;
 
 use api::ApiError;
 use api::hosts::HostUpdate;
+use api::ids::{TaskId, VmId};
 use api::system::{LogLine, NetworkSettings, PowerAction, System};
-use futures_util::future::BoxFuture;
-use hostd_sys::Upload;
+use api::units::Millis;
+use api::vms::VmExit;
+use futures_util::future::{BoxFuture, join_all};
+use hostd_state::{Command, Meta, State, VmReport};
+use hostd_sys::{Upload, timers};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -17,12 +21,14 @@ use super::join;
 use super::power_failure::PowerFailure;
 use crate::cluster::Cluster;
 use crate::host::SystemApi;
-use crate::reconcile::checkpoints;
+use crate::reconcile::{checkpoints, suspended};
 use crate::storage::pools::HostVolumes;
-use crate::vms::{Launcher, Phase, VmRequest};
+use crate::vms::{Launcher, Phase, Saving, VmRequest};
 
-/// How long guests get to power themselves off before the host goes down.
+/// How long guests get to power themselves off before they are suspended.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
+/// How long the host then waits for saves, and for the guests that cannot be suspended.
+const SUSPEND_WITHIN: Duration = Duration::from_secs(30 * 60);
 
 /// The machine, whose power switch first lets the guests power off.
 pub(super) struct Draining {
@@ -141,8 +147,30 @@ pub(super) async fn drain_guests(
             supervisors.request(vm, VmRequest::PowerButton).await;
         }
         let down = async { while !living().is_empty() && changed.changed().await.is_ok() {} };
-        if tokio::time::timeout(DRAIN_WITHIN, down).await.is_err() {
-            warn!(guests = living().len(), "guests did not power off in time");
+        if tokio::time::timeout(timers::period(DRAIN_WITHIN), down)
+            .await
+            .is_err()
+        {
+            let is_urgent = || failure.is_alone() || cluster.read(State::is_shutting_down);
+            let saves = living().into_iter();
+            let saves = saves.map(|vm| suspend(&cluster, &supervisors, &volumes, vm));
+            let saved = async {
+                join_all(saves).await;
+                while !living().is_empty() && changed.changed().await.is_ok() {}
+            };
+            let urgent = async {
+                while !is_urgent() {
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = urgent => {}
+                _ = tokio::time::timeout(SUSPEND_WITHIN, saved) => {}
+            }
+            for vm in living() {
+                warn!(%vm, "a guest has neither shut down nor been suspended, and loses power");
+            }
         }
     }
     for have in supervisors.list() {
@@ -153,5 +181,54 @@ pub(super) async fn drain_guests(
     }
     if let Err(error) = machine.power(action).await {
         warn!(error = %error.message, "could not restart or power off the host");
+    }
+}
+
+/// Suspends a guest that has not shut down, and has it resume after the host's next boot.
+async fn suspend(cluster: &Cluster, launcher: &impl Launcher, volumes: &HostVolumes, vm: VmId) {
+    let process = || launcher.list().into_iter().find(|it| it.vm == vm);
+    let Some(generation) = process().map(|it| it.generation) else {
+        return;
+    };
+    let propose = async |command| {
+        let proposed = cluster.propose(Meta::host(Millis::now()), command).await;
+        proposed.map(drop).map_err(|error| error.to_string())
+    };
+    let work = async {
+        let mut changed = launcher.changed();
+        propose(Command::VmSuspend {
+            vm,
+            task: TaskId::mint(),
+        })
+        .await?;
+        let asked = suspended::save(volumes, launcher, (vm, generation)).await;
+        asked.map_err(|fault| fault.cause)?;
+        loop {
+            match process().map(|it| (it.phase, it.saving)) {
+                Some((Phase::Ended(VmExit::Suspended), _)) => break,
+                // The guest has shut down after all.
+                Some((Phase::Ended(_), _)) | None => return Ok(()),
+                Some((_, Saving::Failed(fault))) => return Err(fault.cause),
+                Some(_) => changed.changed().await.map_err(|error| error.to_string())?,
+            }
+        }
+        checkpoints::keep(cluster, launcher, volumes, (vm, generation)).await;
+        let report = VmReport::Ended(VmExit::Suspended);
+        propose(Command::VmObserved {
+            vm,
+            generation,
+            report,
+        })
+        .await?;
+        propose(Command::VmStart {
+            vm,
+            task: TaskId::mint(),
+            from_reserve: true,
+        })
+        .await
+    };
+    match work.await {
+        Ok(()) => info!(%vm, "a guest that did not shut down in time has stopped or is suspended"),
+        Err(cause) => warn!(%vm, cause, "could not suspend a guest, or schedule its resumption"),
     }
 }

@@ -1,9 +1,10 @@
 //! One call on its way: who asks for what, with which parameters, and how it is answered.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 
+use api::costs::ACCEPT_RISK_HEADER;
 use api::endpoints::Info;
-use api::ids::RequestId;
+use api::ids::{ProjectId, RequestId};
 use api::names::{Name, Ref};
 use api::{ApiError, ErrorCode};
 use axum::body::Body;
@@ -13,7 +14,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use hostd_state::records::Problem;
 use hostd_state::transitions::edits::Edit;
-use hostd_state::{Command, Idempotency, Meta, Outcome, State};
+use hostd_state::{Command, Feature, Idempotency, Meta, Outcome, Refused, State};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -53,9 +54,38 @@ pub struct Call {
     /// The body of an upload. Behind a lock because a body may move between threads but not be shared.
     pub(super) stream: Mutex<Option<Body>>,
     pub(super) upgrade: Option<WebSocketUpgrade>,
+    /// In a dry run, receives the command in place of the cluster.
+    pub(super) dry_run: Option<mpsc::Sender<(Meta, Command)>>,
 }
 
 impl Call {
+    /// A call of another endpoint by the same caller, without parameters or a body.
+    pub(super) fn inner(
+        &self,
+        endpoint: &'static Info,
+        admission: super::admission::Admission,
+    ) -> Result<Self, ApiError> {
+        Ok(Self {
+            context: self.context.clone(),
+            endpoint,
+            caller: self.caller.clone(),
+            from: self.from,
+            request: self.request,
+            shutdown: self.shutdown.clone(),
+            acting_token: self.acting_token,
+            admission,
+            path: Vec::new(),
+            query: Vec::new(),
+            filter: super::listing::Filter::parse(&axum::http::Uri::default())?,
+            headers: HeaderMap::new(),
+            idempotency: None,
+            json: Bytes::new(),
+            stream: Mutex::new(None),
+            upgrade: None,
+            dry_run: None,
+        })
+    }
+
     /// A part of the path.
     pub fn param(&self, name: &str) -> &str {
         let found = self.path.iter().find(|(param, _)| param == name);
@@ -113,6 +143,16 @@ impl Call {
             .read(|state| (look(state), state.revision())))
     }
 
+    /// Fills in the omitted fields of a request in the call's project.
+    pub(super) fn complete(
+        &self,
+        defaults: impl FnOnce(&State, ProjectId) -> Result<(), Refused>,
+    ) -> Result<(), ApiError> {
+        Ok(self
+            .look(|state| defaults(state, self.admission.project))?
+            .0?)
+    }
+
     /// Commits a command, with the audit record of this call about `object`. Waits briefly for
     /// anything that the cluster is still preparing.
     pub async fn propose(
@@ -120,13 +160,29 @@ impl Call {
         object: &str,
         command: Command,
     ) -> Result<(u64, Outcome), ApiError> {
+        if let Some(commands) = &self.dry_run {
+            // The error only ends the handler. The dry run reads the command instead.
+            let _ = commands.send((self.meta(), command));
+            return Err(ApiError::new(
+                ErrorCode::Internal,
+                "the dry run has ended",
+                "",
+            ));
+        }
         let (cluster, budget) = (self.context.cluster()?, self.budget());
+        let guarded = command.may_need_consent()
+            && self
+                .headers
+                .get(ACCEPT_RISK_HEADER)
+                .is_none_or(|it| it != "1")
+            && cluster.read(|state| state.has(Feature::Consent));
         // A small request can make a large command, such as the deployment of 100 VMs.
         let bytes = serde_json::to_vec(&command).map_or(0, |json| json.len());
         budget.charge(bytes.saturating_sub(self.json.len()));
         let deadline = Instant::now() + transient::WAIT_MAX;
         loop {
             let meta = Meta {
+                guarded,
                 request: self.idempotency.clone(),
                 audit: Some(self.audit_record(object, "ok")),
                 ..self.meta()

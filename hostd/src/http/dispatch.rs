@@ -215,6 +215,7 @@ async fn admit_and_run(
         json,
         stream: Mutex::new(None),
         upgrade,
+        dry_run: None,
     };
     call.stream = Mutex::new(stream.map(|upload| until_revoked(upload, call.revoked())));
     let download = (endpoint.reply == BodyKind::Octets).then(|| call.revoked());
@@ -363,7 +364,7 @@ async fn refused_by_policy(
     refusal
 }
 
-fn query(endpoint: &Info, text: &str) -> Result<Vec<(&'static str, u64)>, ApiError> {
+pub(super) fn query(endpoint: &Info, text: &str) -> Result<Vec<(&'static str, u64)>, ApiError> {
     let mut found: Vec<(&'static str, u64)> = Vec::new();
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));

@@ -94,7 +94,7 @@ impl Task {
                 source: plan.source,
                 entry: entry.clone(),
                 method: entry.method(plan),
-                requires_snapshot: plan.spec.require_snapshot,
+                requires_snapshot: plan.spec.require_snapshot == Some(true),
                 shutdown: Shutdown::new(timeout, entry),
                 has_requested: false,
                 search: Search::default(),

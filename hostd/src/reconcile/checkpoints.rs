@@ -1,6 +1,7 @@
 //! Carries the change logs of a VM's disks from one process to the next on this host.
 
 use api::ids::VmId;
+use api::vms::VmExit;
 use hostd_state::{Fault, State};
 use tracing::warn;
 
@@ -9,7 +10,7 @@ use crate::storage::Volumes;
 use crate::storage::checkpoints::{CheckpointStore, LockedStore, Logs, Stamp};
 use crate::storage::error::StorageError;
 use crate::vms::plan::disk_id;
-use crate::vms::{Launcher, OpenedVm, VmPlan};
+use crate::vms::{Launcher, OpenedVm, Phase, VmPlan};
 
 /// Stores the logs of a process that has exited. Must precede the report of the exit: until then,
 /// the state lets nothing else write to the volumes.
@@ -23,7 +24,13 @@ pub(crate) async fn keep(
         return;
     };
     let stamp = agreed.read(|state| stamp_of_run(state, vm, generation));
-    let Some(stamp) = stamp else { return };
+    let Some(mut stamp) = stamp else { return };
+    let is_reset = Phase::Ended(VmExit::GuestReset);
+    if agreed.read(|state| state.vm(vm).is_some_and(|it| it.restart_after_stop))
+        || (launcher.list().iter()).any(|it| it.vm == vm && it.phase == is_reset)
+    {
+        stamp = stamp.across_reboot();
+    }
     let log = |volume| Some((volume, closed.remove(&disk_id(volume))?));
     let logs: Logs = stamp.volumes().filter_map(log).collect();
     if let Err(fault) = with(store, move |store| store.save(vm, stamp, logs)).await {

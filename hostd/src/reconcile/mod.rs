@@ -53,7 +53,7 @@ mod settled;
 pub mod snapshots;
 mod space;
 mod survey;
-mod suspended;
+pub(crate) mod suspended;
 mod templates;
 mod vm_keys;
 pub mod vms;

@@ -15,16 +15,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     /// Has a VM's process write its state. One that an earlier daemon has asked already holds the file, and is waited for.
     pub(super) async fn suspend(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
         let (volumes, launcher) = (&self.backends.volumes, &self.backends.launcher);
-        let key = volumes.key(KeyOwner::Vm(vm))?;
-        let to = volumes.create_state(vm, generation).await?;
-        // The key must be the one whose label is now stored. Otherwise the next round retries.
-        if key == volumes.key(KeyOwner::Vm(vm))? {
-            match key {
-                Some(key) => launcher.save_encrypted(vm, to, key).await,
-                None => launcher.save(vm, to).await,
-            }
-        }
-        Ok(())
+        Ok(save(volumes, launcher, (vm, generation)).await?)
     }
 
     /// Its state was not written, and its process goes on.
@@ -57,4 +48,22 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         }
         Ok(())
     }
+}
+
+/// Asks a VM's process to write its state and exit.
+pub(crate) async fn save(
+    volumes: &impl Volumes,
+    launcher: &impl Launcher,
+    (vm, generation): (VmId, u64),
+) -> Result<(), Fault> {
+    let key = volumes.key(KeyOwner::Vm(vm))?;
+    let to = volumes.create_state(vm, generation).await?;
+    // The key must be the one whose label is now stored. Otherwise the next round retries.
+    if key == volumes.key(KeyOwner::Vm(vm))? {
+        match key {
+            Some(key) => launcher.save_encrypted(vm, to, key).await,
+            None => launcher.save(vm, to).await,
+        }
+    }
+    Ok(())
 }

@@ -246,6 +246,7 @@ fn made(number: u128, named: bool) -> [Command; 3] {
         pool: None,
         kind: Default::default(),
         for_vm: None,
+        local: false,
         encrypted: false,
     };
     let boot = BootSpec::Kernel {

@@ -1,7 +1,8 @@
 //! The periods of background work, which tests can shorten.
 //!
 //! A period is the time between two passes, polls or attempts, so a shorter one only costs CPU time.
-//! Timeouts, leases and grace times are promises, and must not go through this module.
+//! Timeouts, leases and grace times are promises, and must not go through this module. The only
+//! exception is the wait for a guest's shutdown where nothing is lost when it ends.
 
 use std::cell::Cell;
 use std::time::Duration;

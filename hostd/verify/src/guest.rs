@@ -41,6 +41,10 @@ pub(super) async fn disk(
     volume: &VolumeCreate,
     bus: Option<DiskBus>,
 ) -> Result<DiskSpec, Problem> {
+    let volume = &VolumeCreate {
+        local: volume.pool.is_none(),
+        ..volume.clone()
+    };
     let created = when_ready(async || run.client.volume_create(volume).await).await?;
     let timeout = run.options.timeout;
     run.client.task_wait(created.task, timeout).await?;

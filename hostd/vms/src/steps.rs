@@ -9,6 +9,7 @@ use api::vms::{VmExit, VmPhase};
 use hostd_state::records::vms::changes::Plug;
 use hostd_state::{Fault, State, StopMode, VmReport, Want};
 use hostd_sys::sightings::Sightings;
+use hostd_sys::timers;
 
 use crate::{LocalVm, Phase, Saving};
 
@@ -134,16 +135,26 @@ pub fn is_incoming(state: &State, host: HostId, want: &[WantedVm], process: &Loc
         && state.expects_process(host, process.vm, process.generation)
 }
 
-/// Turns each shutdown that has used up its time into a power-off.
+/// Turns each shutdown that has used up its time into a power-off, or leaves a request no time.
 pub fn time_out(want: &mut [WantedVm], stops: &Sightings<(VmId, Want)>) {
     stops.retain(|stop| want.iter().any(|it| (it.vm, it.want) == *stop));
     for it in want {
         let stop = (it.vm, it.want);
-        if let Want::Down { mode, .. } = &mut it.want
-            && let StopMode::Within { timeout_ms, .. } = *mode
-            && stops.age(stop) >= Duration::from_millis(timeout_ms)
-        {
-            *mode = StopMode::Kill;
+        let Want::Down { mode, .. } = &mut it.want else {
+            continue;
+        };
+        match mode {
+            StopMode::Within { timeout_ms, .. }
+                if stops.age(stop) >= Duration::from_millis(*timeout_ms) =>
+            {
+                *mode = StopMode::Kill;
+            }
+            StopMode::Request { timeout_ms, .. }
+                if stops.age(stop) >= timers::period(Duration::from_millis(*timeout_ms)) =>
+            {
+                *timeout_ms = 0;
+            }
+            _ => {}
         }
     }
 }
@@ -276,10 +287,18 @@ fn step(want: &WantedVm, have: Option<&LocalVm>, now: Millis) -> Option<Step> {
             Saving::UnderWay => None,
             Saving::Failed(fault) => Some(Step::NotSuspended(vm, generation, fault.clone())),
         },
-        (Want::Down { mode, .. }, Some(have)) => match mode {
+        (Want::Down { mode, generation }, Some(have)) => match mode {
             StopMode::Kill => end(have),
             StopMode::Graceful { deadline } if now >= deadline => end(have),
-            StopMode::Graceful { .. } | StopMode::Within { .. } => {
+            StopMode::Request {
+                timeout_ms: 0,
+                revision,
+            } => Some(Step::Report(
+                vm,
+                generation,
+                VmReport::ShutdownIgnored { revision },
+            )),
+            StopMode::Graceful { .. } | StopMode::Within { .. } | StopMode::Request { .. } => {
                 let due = have.button.is_none_or(|ago| ago >= PRESS_AGAIN);
                 (due && have.phase == Phase::Running).then_some(Step::Press(vm))
             }

@@ -30,7 +30,7 @@ const GIVE_UP: Query = Query {
 
 pub(super) const FORCE_STOP: Query = Query {
     name: "force",
-    doc: "Set to 1 to continue even if a replicated pool becomes unavailable without this host.",
+    doc: "Set to 1 to continue even if a replicated pool becomes unavailable without this host, or a reboot or power-off ends the quorum.",
 };
 
 endpoints! {
@@ -40,8 +40,8 @@ endpoints! {
     host_list(): hosts Get "/hosts", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<Host>;
     /// Returns a host.
     host_get(host): hosts Get "/hosts/{host}", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<Host>;
-    /// Approves a join request. First compare the verification code with the host's console.
-    host_approve(host): hosts Post "/hosts/{host}/approve", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<Host>;
+    /// Approves a join request. Requires the verification code from the host's console.
+    host_approve(host): hosts Post "/hosts/{host}/approve", [ClusterAdmin on Cluster], AnyHost, Run, Json<crate::hosts::HostApproval> => 200 Json<Host>;
     /// Enters or exits maintenance mode. VMs are evacuated where possible, and nothing is placed or
     /// started on the host. Entering again retries failed evacuations.
     host_maintenance_set(host): hosts Put "/hosts/{host}/maintenance", [ClusterAdmin on Cluster], AnyHost, Run, Json<MaintenanceSet> => 200 Json<Host>, FORCE_STOP;
@@ -72,7 +72,8 @@ endpoints! {
     host_update_activate(host): hosts Post "/hosts/{host}/version/activate", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>;
     /// Returns a host's installed versions, Secure Boot state and disk encryption.
     host_boot_get(host): hosts Get "/hosts/{host}/boot", [ClusterView on Cluster], NamedHost, Run, NoBody => 200 Json<HostBoot>;
-    /// Reboots a host into its previous version after asking its guests to shut down.
+    /// Reboots a host into its previous version after asking its guests to shut down. Guests that do not are
+    /// suspended, and resume afterwards.
     host_rollback(host): hosts Post "/hosts/{host}/rollback", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>, FORCE_STOP;
     /// Returns the recovery key of a host's state partition and records the access in the audit log.
     host_recovery_key(host): hosts Post "/hosts/{host}/recovery-key", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey>;
@@ -88,7 +89,8 @@ endpoints! {
     host_kernel_settings_set(host): hosts Put "/hosts/{host}/kernel-settings", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostKernelSettings> => 200 Json<HostBoot>;
     /// Chooses whether a host supports VMware Tools from its next boot.
     host_vmware_tools_set(host): hosts Put "/hosts/{host}/vmware-tools", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostVmwareTools> => 200 Json<HostBoot>;
-    /// Reboots or powers off a host after asking its guests to shut down.
+    /// Reboots or powers off a host after asking its guests to shut down. Guests that do not are
+    /// suspended, and resume afterwards.
     host_power(host): hosts Post "/hosts/{host}/power", [ClusterAdmin on Cluster], NamedHost, Run, Json<PowerRequest> => 202 NoBody, FORCE_STOP;
     /// Predicts what would happen to a host's VMs if the host failed now.
     host_loss_get(host): hosts Get "/hosts/{host}/loss", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<HostLoss>;

@@ -198,6 +198,9 @@ endpoints! {
     /// entries about sign-ins and users' own credentials.
     audit_list(..): audit Get "/audit", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 JsonList<AuditRecord>, LIMIT, OFFSET;
 
+    /// Lists what requests would delete, stop, expose or leave unprotected, and changes nothing.
+    dry_run(): tasks Post "/dry-run", [Authenticated], AnyHost, Run, Json<crate::costs::DryRun> => 200 Json<crate::costs::Cost>;
+
     /// Returns this host's status.
     system_get(): system Get "/system", [ClusterView on Cluster], AnyHost, Any, NoBody => 200 Json<System>;
     /// Reboots or powers off this host.

@@ -32,7 +32,7 @@ const FORCE: Query = Query {
 };
 const TIMEOUT: Query = Query {
     name: "timeout",
-    doc: "Seconds after which a guest that has not shut down is powered off. With 0, it is never powered off, and the VM is `stopping` until it shuts down or is killed. Default: 60.",
+    doc: "Seconds after which a guest that has not shut down is powered off. With 0, it is never powered off, and the VM is `stopping` until it shuts down or is killed. If omitted, the task fails after 240 seconds and the guest keeps running.",
 };
 const VOLUMES: Query = Query {
     name: "volumes",
@@ -98,7 +98,7 @@ endpoints! {
     /// Starts or resumes a VM. The task shows the progress of copying images to the VM's host, and
     /// completes when the vCPUs are running.
     vm_start(vm): vms Post "/vms/{vm}/start", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FROM_RESERVE;
-    /// Shuts down a VM with the ACPI power button, and powers it off after a timeout.
+    /// Shuts down a VM with the ACPI power button. Powers it off only if `timeout` is given.
     vm_stop(vm): vms Post "/vms/{vm}/stop", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, TIMEOUT;
     /// Suspends a running VM to disk and frees its memory. `start` resumes the VM; `kill` discards
     /// the saved state.

@@ -136,6 +136,8 @@ const RANGES: &[Bound] = &[
 
 #[rustfmt::skip]
 const ENTRIES: &[Bound] = &[
+    entries("DryRun", "requests", crate::costs::REQUESTS_MAX).hint("use several dry runs"),
+    entries("PlannedRequest", "parameters", 8),
     entries("KeyServer", "addresses", 8),
     entries("BackupScheduleSpec", "tags vms", 500).hint("select VMs by tag, or use several schedules"),
     entries("BackupScope", "projects", crate::vm_selection::SELECTORS_MAX),
@@ -195,6 +197,10 @@ const LENGTHS: &[Bound] = &[
     bytes("AlertAcknowledge AlertSilenceSpec", "alert", 512),
     bytes("AlertAcknowledge", "comment", crate::alert_policy::REASON_LEN_MAX),
     bytes("AlertSilenceSpec", "kind", 64),
+    bytes("HostApproval", "code", 64),
+    bytes("PlannedRequest", "operation parameters.{key}", 64),
+    bytes("PlannedRequest", "parameters.*", 1024),
+    bytes("PlannedRequest", "body", crate::endpoints::JSON_LEN_MAX),
     bytes("AlertSilenceSpec", "reason", crate::alert_policy::REASON_LEN_MAX),
     bytes("FindingSelect", "id", 128),
     bytes("KeyFile", "content", 512 << 10),

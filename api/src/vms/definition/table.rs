@@ -70,7 +70,7 @@ macro_rules! vm_table {
                 /// Whether the VM starts when its host boots.
                 #[serde(default)]
                 autostart: [bool]
-                    ("Start with the host", 1, Live, VmConfigure, [Copy, Copy, Keep, Keep, Copy], []);
+                    ("Start with the host", 1, Live, VmConfigure, [Omit, Copy, Keep, Keep, Copy], []);
                 /// SMBIOS UUID, unique among VMs. Set it to preserve an imported VM's identity. Default: the
                 /// VM's ID.
                 #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -42,10 +42,13 @@ pub(super) enum Command {
     Add(join::Add),
     /// Join a newly installed host to a cluster without logging in
     Join(join::Join),
-    /// Approve a pending host; first compare its code with the one on its console
+    /// Approve a pending host; this needs the code that its console shows
     Approve {
         /// Host name or ID
         host: Ref,
+        /// The code on the host's console [default: ask]
+        #[arg(long)]
+        code: Option<String>,
     },
     /// Manage join tokens, which admit hosts without approval
     #[command(subcommand)]
@@ -122,18 +125,18 @@ pub(super) enum Command {
     /// other hosts
     #[command(alias = "restart")]
     Reboot {
-        /// Host name or ID [default: the connected host]
+        /// Host name or ID; optional only if there is one host
         host: Option<Ref>,
-        /// Continue even if a replicated pool becomes unavailable without this host
+        /// Continue even if the cluster loses its quorum, or a replicated pool becomes unavailable
         #[arg(long)]
         force: bool,
     },
     /// Shut down a host's guests and power it off; HA-protected VMs restart on other hosts
     #[command(alias = "shutdown")]
     PowerOff {
-        /// Host name or ID [default: the connected host]
+        /// Host name or ID; optional only if there is one host
         host: Option<Ref>,
-        /// Continue even if a replicated pool becomes unavailable without this host
+        /// Continue even if the cluster loses its quorum, or a replicated pool becomes unavailable
         #[arg(long)]
         force: bool,
     },
@@ -161,8 +164,14 @@ pub(super) async fn run(
         Command::Show { host } => show::run(&client()?, &host, output).await,
         Command::Add(host) => join::add(&client()?, host, output).await,
         Command::Join(options) => join::run(options, output).await,
-        Command::Approve { host } => {
-            let host = client()?.host_approve(host).await?;
+        Command::Approve { host, code } => {
+            let code = code.map_or_else(
+                || crate::terminal::answer("Code on the host's console", "--code"),
+                Ok,
+            )?;
+            let host = client()?
+                .host_approve(host, &api::hosts::HostApproval { code })
+                .await?;
             output.object(&host, format!("host {} approved", host.name))
         }
         Command::Token(command) => join::token(&client()?, command, output).await,
@@ -296,9 +305,17 @@ async fn power(
 ) -> Result<(), Failure> {
     let request = PowerRequest { action };
     let host = match host {
-        // A machine in install mode has no host ID, and no pool either.
-        None if force => client.system_get().await?.host.map(|id| Ref::Id(id.0)),
-        host => host,
+        Some(host) => Some(host),
+        None => {
+            let system = client.system_get().await?;
+            if system.hosts > 1 {
+                return Err(Failure::Usage(
+                    "name the host; the cluster has several".to_owned(),
+                ));
+            }
+            // A machine in install mode has no host ID, and no pool either.
+            system.host.filter(|_| force).map(|id| Ref::Id(id.0))
+        }
     };
     match host {
         Some(host) if force => client.host_power_force(&host, &request).await?,

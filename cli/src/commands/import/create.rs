@@ -65,7 +65,8 @@ pub(crate) struct Create {
     skip_blocked: bool,
     #[command(flatten)]
     mappings: Mappings,
-    /// Drop forged traffic; turn off for DHCP servers, routers, VRRP, CARP and bonds [default: on]
+    /// Drop forged traffic, which stops DHCP servers, routers, VRRP, CARP and bonds [default: off;
+    /// required on a network that is shared with other projects]
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     anti_spoofing: Option<bool>,
     /// Leave VMware Tools off and import no guestinfo
@@ -83,9 +84,12 @@ pub(crate) struct Create {
     /// In warm mode, the pause between passes while a VM waits for its cutover [default: 3600]
     #[arg(long, value_name = "SECONDS")]
     sync_interval: Option<u32>,
-    /// In instant mode, fail a VM whose source cannot be protected by a snapshot [default: warn]
+    /// In instant mode, fail a VM whose source cannot be protected by a snapshot, as by default
     #[arg(long)]
     require_snapshot: bool,
+    /// In instant mode, start such a VM anyway; powering its source on then destroys its disks
+    #[arg(long, conflicts_with = "require_snapshot")]
+    no_require_snapshot: bool,
     /// Shut down running source VMs at cutover [default: their import fails]
     #[arg(long)]
     shut_down: bool,
@@ -136,7 +140,8 @@ pub(super) async fn run(
         bandwidth_mib_per_second: options.bandwidth.filter(|limit| *limit > 0),
         skip_blocked: options.skip_blocked,
         sync_interval_seconds: options.sync_interval,
-        require_snapshot: options.require_snapshot,
+        require_snapshot: (options.require_snapshot || options.no_require_snapshot)
+            .then_some(options.require_snapshot),
         anti_spoofing: options.anti_spoofing,
         no_vmware_tools: options.no_vmware_tools,
         new_identity: options.new_identity,

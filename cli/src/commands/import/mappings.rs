@@ -19,9 +19,12 @@ pub(crate) struct Mappings {
     /// Store the disks of a datastore in a pool (repeatable)
     #[arg(long, value_name = "DATASTORE=POOL")]
     map_datastore: Vec<Mapping<Ref>>,
-    /// Pool for unmapped datastores [default: local storage]
+    /// Pool for unmapped datastores [default: the only shared pool, or local storage without one]
     #[arg(long)]
     pool: Option<Clearable<Ref>>,
+    /// Use local storage, which has no HA, for unmapped datastores
+    #[arg(long, conflicts_with = "pool")]
+    local: bool,
     /// Put the VMs of a folder into a project (repeatable)
     #[arg(long, value_name = "FOLDER=PROJECT")]
     map_folder: Vec<Mapping<Ref>>,
@@ -45,7 +48,11 @@ impl Mappings {
         merge(&mut base.names, self.rename);
         ImportMappings {
             network: self.network.map_or(base.network, |it| it.0),
-            pool: self.pool.map_or(base.pool, |it| it.0),
+            local: self.local || self.pool.as_ref().map_or(base.local, |it| it.0.is_none()),
+            pool: self
+                .pool
+                .map_or(base.pool, |it| it.0)
+                .filter(|_| !self.local),
             project: self.default_project.map_or(base.project, |it| it.0),
             host: self.host.map_or(base.host, |it| it.0),
             ..base

@@ -36,6 +36,9 @@ pub(crate) struct Failover {
     /// Shut the VMs down at the other site and receive their last changes first
     #[arg(long, conflicts_with = "at")]
     planned: bool,
+    /// Fail over although the other site answers, and lose the writes since the last points
+    #[arg(long, conflicts_with = "planned")]
+    unplanned: bool,
     /// Use the last points up to this time, such as 2030-06-01T02:00Z [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = point_time)]
     at: Option<Millis>,
@@ -122,13 +125,14 @@ pub(super) async fn failover(
     let effect = match options.planned {
         true => "The VMs are shut down at the other site, and start here with all their data.",
         false => {
-            "The VMs start here without the writes since their recovery points, and are not \
-             stopped at the other site. Use --planned if that site still works."
+            "The VMs start here without the writes since their recovery points. The other site \
+             shuts its copies down when it learns of this."
         }
     };
     let request = RecoveryStart {
         at: options.at,
         planned: options.planned,
+        unplanned: options.unplanned,
         ..options
             .takeover
             .confirmed_request(client, "Fail over", effect)

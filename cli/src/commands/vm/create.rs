@@ -82,9 +82,12 @@ pub(crate) struct Create {
     /// Create the boot disk from a disk image: an image name, or a file to upload
     #[arg(long, help_heading = STORAGE)]
     image: Option<String>,
-    /// Pool for the boot disk [default: the host's local storage]
+    /// Pool for the boot disk [default: the only shared pool, or local storage without one]
     #[arg(long, requires = "boot_disk", help_heading = STORAGE)]
     pool: Option<Ref>,
+    /// Use the host's local storage, which has no HA
+    #[arg(long, conflicts_with = "pool", requires = "boot_disk", help_heading = STORAGE)]
+    local: bool,
     /// Encrypt the boot disk, and with it the VM's saved memory, UEFI variables and TPM state
     #[arg(long, requires = "boot_disk", conflicts_with = "template", help_heading = STORAGE)]
     encrypted: bool,
@@ -285,6 +288,7 @@ impl Create {
             first_number: self.first_number,
             host: self.host.clone(),
             pool: self.pool.clone(),
+            local: self.local,
             cloning: self.full.then_some(Cloning::Full),
             disk_size: self.disk_size,
             cloud_init: match windows {
@@ -317,6 +321,7 @@ impl Create {
         Ok(Some(VolumeCreate {
             from_image: image.map(|image| Ref::Id(image.id.0)),
             pool: self.pool.clone(),
+            local: self.local,
             encrypted: self.encrypted,
             ..VolumeCreate::empty(disk_name(&self.name, &taken)?, size)
         }))

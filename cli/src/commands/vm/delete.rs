@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
+use api::costs::PlannedRequest;
 use api::ids::VolumeId;
 use api::volumes::VolumePhase;
 use clap::Args;
@@ -19,12 +20,20 @@ pub(crate) struct Delete {
     /// Also permanently delete the VM's writable disks; read-only disks and shared folders are kept
     #[arg(long, conflicts_with = "no_wait")]
     volumes: bool,
+    /// List what would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Result<(), Failure> {
     let Target { vm, wait } = &options.target;
+    if options.dry_run {
+        let volumes = u8::from(options.volumes);
+        let request = PlannedRequest::new("vm_delete", &[("vm", vm), ("volumes", &volumes)]);
+        return crate::dry_run::show(client, vec![request], output).await;
+    }
     let vm = client.vm_get(vm).await?;
     let mut disks = Vec::new();
     for disk in &vm.disks {

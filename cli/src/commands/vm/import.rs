@@ -40,7 +40,8 @@ pub(crate) struct Import {
     /// Network for unmapped NICs [default: omit those NICs]
     #[arg(long)]
     network: Option<Ref>,
-    /// Drop forged traffic; turn off for DHCP servers, routers, VRRP, CARP and bonds [default: on]
+    /// Drop forged traffic, which stops DHCP servers, routers, VRRP, CARP and bonds [default: off;
+    /// required on a network that is shared with other projects]
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     anti_spoofing: Option<bool>,
     /// Leave VMware Tools off and import no guestinfo
@@ -94,9 +95,12 @@ pub(crate) struct Import {
     /// Host to create the VM on [default: automatic placement]
     #[arg(long)]
     host: Option<Ref>,
-    /// Pool for the VM's volumes; failover needs a shared pool [default: local storage]
+    /// Pool for the VM's volumes [default: the only shared pool, or local storage without one]
     #[arg(long)]
     pool: Option<Ref>,
+    /// Use the host's local storage, which has no HA
+    #[arg(long, conflicts_with = "pool")]
+    local: bool,
     #[command(flatten)]
     wait: Wait,
 }
@@ -158,6 +162,7 @@ impl Import {
             os: self.os,
             host: self.host.clone(),
             pool: self.pool.clone(),
+            local: self.local,
             source_vm: self.source_vm.clone(),
             configuration: self.configuration.clone(),
             properties,

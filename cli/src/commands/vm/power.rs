@@ -28,7 +28,7 @@ pub(crate) enum Command {
         #[arg(long)]
         from_reserve: bool,
     },
-    /// Shut down guests; by default, power off after 60 seconds
+    /// Shut down guests; fails if a guest still runs after 4 minutes
     #[command(visible_alias = "shutdown")]
     Stop(Shutdown),
     /// Power off immediately, discarding any suspended state
@@ -56,10 +56,10 @@ pub(crate) struct Targets {
 pub(crate) struct Shutdown {
     #[command(flatten)]
     targets: Targets,
-    /// Power off if the guest has not shut down after this time [default: 60]
+    /// Power off if the guest has not shut down after this time [default: never]
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     force_after: Option<Duration>,
-    /// Never power off; the guest can take its time, for example to install updates
+    /// Keep waiting however long the guest takes, for example to install updates
     #[arg(long, conflicts_with = "force_after")]
     no_force: bool,
 }

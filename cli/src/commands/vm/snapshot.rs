@@ -67,9 +67,15 @@ pub(crate) enum Command {
     Revert {
         #[command(flatten)]
         snapshot: Named,
-        /// Also restore the virtual hardware, as a memory snapshot always does
+        /// Restore the virtual hardware, as by default if you may configure the VM
         #[arg(long)]
         hardware: bool,
+        /// Keep the present virtual hardware; a memory snapshot always restores its own
+        #[arg(long, conflicts_with_all = ["hardware", "security_groups"])]
+        keep_hardware: bool,
+        /// Ignore the snapshot's memory; the guest boots as after a power failure
+        #[arg(long)]
+        discard_memory: bool,
         /// Restore the hardware including the NICs' security settings
         #[arg(long)]
         security_groups: bool,
@@ -159,11 +165,14 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Revert {
             snapshot: Named { target, name },
             hardware,
+            keep_hardware,
+            discard_memory,
             security_groups,
             dry_run,
         } => {
             let (vm, mut spec) = (&target.vm, SnapshotRevert::default());
-            (spec.hardware, spec.security_groups) = (hardware, security_groups);
+            spec.hardware = (hardware || keep_hardware).then_some(hardware);
+            (spec.security_groups, spec.discard_memory) = (security_groups, discard_memory);
             let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await?;
             if dry_run {
                 let mut details = Details::default();
@@ -178,10 +187,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 note(&format!("warning: {}", preview.warnings.join("; ")));
                 crate::terminal::confirm_on_terminal("Revert anyway?")?;
             }
-            let accepted = match hardware || security_groups {
-                true => client.vm_snapshot_restore(vm, &name, &spec).await?,
-                false => client.vm_snapshot_revert(vm, &name).await?,
-            };
+            let accepted = client.vm_snapshot_restore(vm, &name, &spec).await?;
             preview.changes.iter().for_each(|it| note(it));
             for difference in preview.not_restored {
                 note(&format!("not restored: {difference}"));

@@ -70,6 +70,7 @@ fn volume(n: u128) -> Command {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            local: false,
             encrypted: false,
         },
     }

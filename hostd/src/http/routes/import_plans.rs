@@ -53,7 +53,8 @@ pub(super) async fn import_plan_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
-    let spec: ImportPlanCreate = call.body()?;
+    let mut spec: ImportPlanCreate = call.body()?;
+    call.complete(|state, _| state.plan_defaults(&mut spec))?;
     let (listed, found, state) = dry_run_inputs(&call, &spec).await?;
     let (host, revision) = (call.context.host()?, state.revision());
     let preview = spawn_blocking(move || state.import_preview(host, &spec, &listed, &found)).await;
@@ -62,7 +63,8 @@ pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: Box<ImportPlanCreate> = call.body()?;
+    let mut spec: Box<ImportPlanCreate> = call.body()?;
+    call.complete(|state, _| state.plan_defaults(&mut spec))?;
     let object = spec.name.to_string();
     let (exists, _) = call.look(|state| {
         let mut plans = state.import_plans();
@@ -83,7 +85,11 @@ pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn import_plan_update(call: Call) -> Result<Reply, ApiError> {
-    let (update, (plan, object)) = (call.body()?, plan_of(&call)?);
+    let mut update: Box<api::import_plans::ImportPlanUpdate> = call.body()?;
+    let (plan, object) = plan_of(&call)?;
+    if let Some(it) = &mut update.mappings {
+        call.complete(|state, _| state.default_pool(&mut it.pool, &mut it.local))?;
+    }
     save(&call, &object, ImportChange::PlanUpdate { plan, update }).await
 }
 

@@ -71,6 +71,7 @@ pub(super) async fn vm_import_preview(call: Call) -> Result<Reply, ApiError> {
 
 fn request(call: &Call) -> Result<VmImport, ApiError> {
     let mut request: VmImport = call.body()?;
+    call.complete(|state, project| state.import_defaults(project, &mut request))?;
     request.rtc_offset_seconds =
         time_zones::resolve(&mut request.time_zone, request.rtc_offset_seconds)?;
     Ok(request)

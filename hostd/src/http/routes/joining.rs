@@ -90,7 +90,18 @@ pub(super) async fn host_approve(call: Call) -> Result<Reply, ApiError> {
         let waits = state.applicant_ref(reference).map(|host| host.id.0);
         waits.or_else(|| state.host_ref(reference).map(|host| host.id.0))
     })?;
-    let host = HostId(id);
+    let (host, api::hosts::HostApproval { code }) = (HostId(id), call.body()?);
+    let letters = |code: &str| code.to_ascii_lowercase().replace(['-', ' '], "");
+    let applicant = api::names::Ref::Id(id);
+    let (expected, _) = call.look(|state| Some(state.applicant_ref(&applicant)?.code()))?;
+    if expected.is_some_and(|it| letters(&it) != letters(code.trim())) {
+        call.note(&object, "invalid").await?;
+        return Err(ApiError::new(
+            api::ErrorCode::Invalid,
+            format!("the code is not that of the machine that applies as `{object}`"),
+            "type the code from the host's console; if it is right, another machine is applying",
+        ));
+    }
     let (revision, _) = call.propose(&object, Command::HostApprove { host }).await?;
     let view = hosts::view(&call)?;
     let now = call.now("host", |state| {

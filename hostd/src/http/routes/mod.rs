@@ -14,6 +14,7 @@ mod cluster_update;
 mod configuration_backups;
 mod console;
 mod contention;
+mod dry_run;
 mod email;
 mod encryption;
 mod exports;
@@ -95,6 +96,7 @@ mod handlers {
     pub(super) use super::backup_files::*;
     pub(super) use super::cluster_update::*;
     pub(super) use super::contention::*;
+    pub(super) use super::dry_run::*;
     pub(super) use super::encryption::*;
     pub(super) use super::recovery_plans::*;
     pub(super) use super::risks::*;

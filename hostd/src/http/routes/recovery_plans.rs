@@ -75,6 +75,19 @@ async fn run(call: Call, kind: RecoveryKind, reprotects: bool) -> Result<Reply, 
     if request.planned || kind == RecoveryKind::Failback {
         catch_up(&call, site).await;
     }
+    let accepts_loss = std::mem::take(&mut request.unplanned) || request.at.is_some();
+    if kind == RecoveryKind::Failover
+        && !request.planned
+        && !accepts_loss
+        && let Some(server) = &call.context.services.sites
+        && Box::pin(server.backups.answers(site)).await
+    {
+        return Err(ApiError::new(
+            api::ErrorCode::ConsentRequired,
+            "the other site answers, and this failover would lose the writes since its last points",
+            "use `--planned` to shut the VMs down there and lose nothing, or else `--unplanned`",
+        ));
+    }
     resolve_replicas(&call, site, &mut request.vms)?;
     let kind = match kind {
         RecoveryKind::Failover if request.planned => RecoveryKind::PlannedFailover,

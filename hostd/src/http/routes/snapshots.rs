@@ -81,10 +81,11 @@ pub(super) async fn vm_snapshot_restore_preview(call: Call) -> Result<Reply, Api
 }
 
 /// A caller who may not configure the VM gets a revert that adds and removes no device.
-fn revert(call: &Call, spec: SnapshotRevert) -> Result<Command, ApiError> {
+fn revert(call: &Call, mut spec: SnapshotRevert) -> Result<Command, ApiError> {
     let (name, vm, task) = (snapshot_name(call)?, target(call)?.0, TaskId::mint());
     let allowed = authorize(call, Action::VmConfigure, call.admission.resource);
-    if spec == SnapshotRevert::default() && allowed.is_err() {
+    let hardware = *spec.hardware.get_or_insert(allowed.is_ok());
+    if !(hardware || spec.security_groups || spec.discard_memory) && allowed.is_err() {
         return Ok(command(vm, SnapshotAct::Revert, name));
     }
     let change = Box::new(Edit::SnapshotRevert {

@@ -5,7 +5,6 @@
 //! audit record, because the bundle is needed most when quorum is lost.
 
 use std::io::{self, Write as _};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use api::ApiError;
@@ -14,8 +13,7 @@ use api::ids::HostId;
 use api::names::Name;
 use api::system::LogLine;
 use axum::body::{Body, to_bytes};
-use axum::http::{HeaderMap, StatusCode, Uri};
-use bytes::Bytes;
+use axum::http::StatusCode;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::future::{BoxFuture, join_all};
@@ -28,7 +26,6 @@ use crate::http::call::{Call, Reply};
 use crate::http::crash::{octets, vmm_log};
 use crate::http::elsewhere::asked_by_host;
 use crate::http::error::internal;
-use crate::http::listing::Filter;
 
 const FILE_WITHIN: Duration = Duration::from_secs(10);
 const HOST_WITHIN: Duration = Duration::from_secs(30);
@@ -218,22 +215,9 @@ async fn reply(call: &Call, endpoint: &'static Info) -> Result<Vec<u8>, String> 
     // Tasks and the timeline have a smaller default. Other lists are complete without a limit.
     let is_history = ["task_list", "timeline_list"].contains(&endpoint.name);
     let inner = Call {
-        context: call.context.clone(),
-        endpoint,
-        caller: call.caller.clone(),
-        from: call.from,
-        request: call.request,
-        shutdown: call.shutdown.clone(),
-        acting_token: call.acting_token,
-        admission,
         path: vec![("host".to_owned(), host.to_string())],
         query: Vec::from_iter(is_history.then_some(("limit", LIMIT_MAX))),
-        filter: Filter::parse(&Uri::default()).map_err(|it| it.message)?,
-        headers: HeaderMap::new(),
-        idempotency: None,
-        json: Bytes::new(),
-        stream: Mutex::new(None),
-        upgrade: None,
+        ..call.inner(endpoint, admission).map_err(|it| it.message)?
     };
     let body = match handler(inner).await.map_err(|it| it.message)? {
         Reply::Json { body, .. } => Body::from(body),

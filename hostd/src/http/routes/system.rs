@@ -124,6 +124,7 @@ pub(super) async fn go_down(call: &Call, request: PowerRequest) -> Result<Reply,
         PowerAction::Reboot => "reboot",
         PowerAction::PowerOff => "power_off",
     };
+    super::hosts::keep_quorum(call)?;
     super::replicated::permit_stop(call, call.context.host, true).await?;
     call.note(what, "ok").await?;
     call.context.system.power(request.action).await?;

@@ -99,6 +99,7 @@ pub(super) async fn template_delete(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn template_deploy(call: Call) -> Result<Reply, ApiError> {
     let mut spec: Box<TemplateDeploy> = call.body()?;
+    call.complete(|state, _| state.default_pool(&mut spec.pool, &mut spec.local))?;
     user_data::check(spec.cloud_init.as_ref()).await?;
     name_windows_zone(&mut spec)?;
     super::time_zones::resolve_update(&mut spec.settings)?;

@@ -20,7 +20,7 @@ use hostd_state::rules::access::Resource;
 use hostd_state::transitions::edits::Edit;
 use hostd_state::transitions::vms::apply;
 use hostd_state::transitions::vms::apply::pending::PendingChange;
-use hostd_state::{Command, Meta, Outcome, State, VmRecord};
+use hostd_state::{Command, Feature, Meta, Outcome, State, VmRecord};
 use tokio::time::Instant;
 
 use super::time_zones;
@@ -30,9 +30,6 @@ use crate::http::call::{Call, Reply, object_of};
 use crate::http::context::Context;
 use crate::http::error::{bad_request, internal, not_found};
 use crate::http::{body, transient};
-
-/// How long a guest may take by default to power off before its process is ended.
-const STOP_WITHIN_SECONDS: u64 = 60;
 
 /// A VM as the API shows it, with the addresses that this host's DHCP gave out.
 pub(super) fn view(context: &Context, state: &State, vm: &VmRecord) -> Vm {
@@ -369,8 +366,7 @@ pub(super) async fn vm_start(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_stop(call: Call) -> Result<Reply, ApiError> {
-    let deadline = stop_deadline(&call);
-    act(call, |vm, task| Command::VmStop { vm, task, deadline }).await
+    shut_down(call, false).await
 }
 
 pub(super) async fn vm_suspend(call: Call) -> Result<Reply, ApiError> {
@@ -382,8 +378,7 @@ pub(super) async fn vm_kill(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn vm_reboot(call: Call) -> Result<Reply, ApiError> {
-    let deadline = stop_deadline(&call);
-    act(call, |vm, task| Command::VmReboot { vm, task, deadline }).await
+    shut_down(call, true).await
 }
 
 pub(super) async fn vm_disk_add(call: Call) -> Result<Reply, ApiError> {
@@ -510,12 +505,23 @@ pub(super) fn made(
     Reply::json(&made, revision)
 }
 
-fn stop_deadline(call: &Call) -> Millis {
-    let now = call.context.now();
-    match call.query("timeout").unwrap_or(STOP_WITHIN_SECONDS) {
-        0 => Millis(u64::MAX),
-        seconds => Millis(now.0.saturating_add(seconds.saturating_mul(1000))),
-    }
+/// Powers the VM off only if the request has a timeout.
+async fn shut_down(call: Call, restart: bool) -> Result<Reply, ApiError> {
+    let (can_fail, _) = call.look(|state| state.has(Feature::GuestShutdowns))?;
+    let deadline = match call.query("timeout") {
+        None if can_fail => {
+            return act(call, |vm, task| Command::VmShutDown { vm, task, restart }).await;
+        }
+        None | Some(0) => Millis(u64::MAX),
+        Some(seconds) => {
+            Millis((call.context.now().0).saturating_add(seconds.saturating_mul(1000)))
+        }
+    };
+    act(call, |vm, task| match restart {
+        true => Command::VmReboot { vm, task, deadline },
+        false => Command::VmStop { vm, task, deadline },
+    })
+    .await
 }
 
 pub(super) async fn act(

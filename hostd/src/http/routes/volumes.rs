@@ -26,7 +26,8 @@ pub(super) async fn volume_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn volume_create(call: Call) -> Result<Reply, ApiError> {
-    let spec: VolumeCreate = call.body()?;
+    let mut spec: VolumeCreate = call.body()?;
+    call.complete(|state, project| state.volume_defaults(project, &mut spec))?;
     let name = spec.name.to_string();
     let command = Command::VolumeCreate {
         volume: VolumeId::mint(),

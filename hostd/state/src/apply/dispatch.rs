@@ -348,6 +348,9 @@ impl Step<'_> {
                 vms::life::start_on_request(self, *vm, *task, *from_reserve)
             }
             Command::VmStop { vm, task, deadline } => vms::life::stop(self, *vm, *task, *deadline),
+            Command::VmShutDown { vm, task, restart } => {
+                vms::life::shut_down(self, *vm, *task, *restart)
+            }
             Command::VmSuspend { vm, task } => vms::life::suspend(self, *vm, *task),
             Command::VmKill { vm, task } => vms::life::kill(self, *vm, *task),
             Command::VmReboot { vm, task, deadline } => {

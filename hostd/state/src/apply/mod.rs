@@ -5,6 +5,7 @@
 //! the history and the audit log. Only this layer knows [`Command`].
 
 pub mod command;
+mod costs;
 mod dispatch;
 mod follow_ups;
 pub mod founding;
@@ -85,6 +86,9 @@ impl Step<'_> {
             && let Some(outcome) = self.answered(request)?
         {
             return Ok(outcome);
+        }
+        if meta.guarded {
+            costs::guard(self, meta, command)?;
         }
         let outcome = scope::scoped(self, meta, command, |step| step.carry_out(command))?;
         follow_ups::run(self, command);

@@ -105,7 +105,13 @@ impl State {
 fn no_backup(vm: &VmRecord, days: Option<u64>, is_scheduled: bool) -> Option<String> {
     let found = match days {
         _ if vm.disks.is_empty() => return None,
-        Some(..BACKUP_DAYS_MAX) => return None,
+        Some(..BACKUP_DAYS_MAX) => {
+            let folder = vm.folders.first()?;
+            return Some(format!(
+                "no backup contains the shared folder `{}`",
+                folder.tag
+            ));
+        }
         Some(days) => format!("the last backup is {days} days old"),
         None => "the VM has no backup".to_owned(),
     };

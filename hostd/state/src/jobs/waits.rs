@@ -48,7 +48,12 @@ impl State {
             VmPhase::Stopping if vm.stop != Some(StopMode::Kill) => Some(waits(
                 "waits_for_guest",
                 "the guest has not shut down yet",
-                "the VM is powered off at the timeout, or by `lqx vm power-off`",
+                match vm.stop {
+                    Some(StopMode::Request { .. }) => {
+                        "wait, or cut the power with `lqx vm power-off`"
+                    }
+                    _ => "the VM is powered off at the timeout, or by `lqx vm power-off`",
+                },
                 began,
             )),
             VmPhase::Deleting if vm.snapshots.work.is_none() && !vm.snapshots.taken.is_empty() => {

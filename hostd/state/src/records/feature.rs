@@ -242,6 +242,23 @@ features! {
 
     /// The timeline and a refused shutdown name a run of a recovery plan as such, not as a restore.
     RecoveryRuns = 8,
+    /// A shutdown that the guest ignores fails, unless the request allows a power-off.
+    GuestShutdowns = 8,
+    /// A request that would end a protection needs consent.
+    Consent = 8,
+    /// Copies of a VM neither start with their host nor share a network with their original, and a
+    /// VM does not boot with a disk of its own backup.
+    SafeCopies = 8,
+    /// Restored and replaced NICs keep their security settings.
+    KeptFirewalls = 8,
+    /// Two hosts store the images of each template.
+    TemplateCopies = 8,
+    /// Placement keeps the VMs of a host-local network together.
+    LocalNetworks = 8,
+    /// A VM that was failed over is disconnected and shut down at its former site.
+    FencedVms = 8,
+    /// Hosts use a new NFS address at once, and a backup target cannot be in a pool's export.
+    NfsAddresses = 8,
 }
 
 impl State {

@@ -34,6 +34,9 @@ pub struct Meta {
     /// What the caller is not allowed to do.
     #[serde(default, skip_serializing_if = "api::vms::is_default")]
     pub restrictions: Restrictions,
+    /// Refuse the command if it has an effect that needs consent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub guarded: bool,
     /// The term of Raft in which it was written: known to who applies it, and not part of it.
     #[serde(skip)]
     pub term: u64,

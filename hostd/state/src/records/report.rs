@@ -147,6 +147,11 @@ pub enum VmReport {
     FramesPass,
     /// Whether the guest's file systems may have been left frozen.
     MayBeFrozen(bool),
+    /// The guest has not shut down in the time that a request gave it.
+    ShutdownIgnored {
+        /// Identifies the request.
+        revision: u64,
+    },
     /// The guest has erased values of its guestinfo.
     GuestinfoErased {
         /// The version of the guestinfo that the guest had.

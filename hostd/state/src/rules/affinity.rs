@@ -10,12 +10,14 @@ use api::names::Name;
 use api::units::Mib;
 use api::vms::VmPhase;
 
-use crate::records::{HostRecord, Refused, State, VmRecord};
+use crate::records::{Feature, HostRecord, Refused, State, VmRecord};
 use crate::rules::placement;
 use crate::rules::resource_pools::admission;
 
 /// Most reasons that are told why a VM is not where it is to be.
 const TOLD_MAX: usize = 5;
+/// How many VMs of a host-local network placement looks at, which bounds its time.
+const NEIGHBOURS_MAX: usize = 32;
 
 /// What a host costs that can have something. The less the better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -168,6 +170,7 @@ impl State {
         let penalty = overreserved + (u32::from(!self.has_keys_for(vm, host.id)) << 16);
         // A start would be refused there, and a failover would lose VMware Tools.
         let penalty = penalty + (u32::from(vm.vmware_tools && !host.supports_tools()) << 15);
+        let penalty = penalty + u32::from(self.is_cut_off(vm, host));
         // Most have none.
         if vm.affinity.is_none() {
             return Ok(penalty);
@@ -183,6 +186,33 @@ impl State {
             )),
             None => Ok(u32::try_from(found.len()).map_or(u32::MAX, |n| n + penalty)),
         }
+    }
+
+    /// Whether the VM has a host-local network whose other VMs are all on other hosts.
+    fn is_cut_off(&self, vm: &VmRecord, host: &HostRecord) -> bool {
+        let networks = vm.nics.iter().filter_map(|nic| self.network(nic.network));
+        let mut local =
+            networks.filter(|it| it.is_host_local() && self.has(Feature::LocalNetworks));
+        local.any(|network| {
+            let members = self
+                .usage
+                .networks
+                .get(&network.id)
+                .into_iter()
+                .flat_map(|it| it.keys());
+            let others = members
+                .filter(|it| **it != vm.id)
+                .filter_map(|it| self.vm(*it));
+            // Those on a lost or evacuated host are about to move.
+            let mut others = others.take(NEIGHBOURS_MAX).filter(|it| {
+                let stays = self
+                    .host(it.host)
+                    .is_some_and(|it| placement::serves(it).is_ok());
+                stays && it.phase != VmPhase::Deleting
+            });
+            others.next().is_some_and(|it| it.host != host.id)
+                && others.all(|it| it.host != host.id)
+        })
     }
 
     /// Why the VM is not where its user wants it.

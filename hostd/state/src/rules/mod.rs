@@ -12,6 +12,7 @@ pub mod balancing;
 pub mod can;
 pub mod conflicts;
 pub mod cpu;
+mod defaults;
 pub(crate) mod encryption;
 pub mod folders;
 mod forecast;

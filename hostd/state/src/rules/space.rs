@@ -25,7 +25,7 @@ pub struct Space {
     /// How much more can be provisioned, unless there is no limit.
     pub available_bytes: Option<u64>,
     /// How much more data can be written.
-    writable_bytes: u64,
+    pub(crate) writable_bytes: u64,
 }
 
 /// The space that an operation takes.

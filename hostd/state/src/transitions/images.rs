@@ -26,8 +26,10 @@ use api::volumes::{SIZE_MAX, VolumePhase};
 use api::{ApiError, ErrorCode};
 
 use crate::records::images::{DISK_FAULTS, ImageCopy};
+use crate::records::space::Storage;
 use crate::records::{
-    ImageRecord, Outcome, Reason, Refused, Report, State, VmRecord, VolumeRecord, encryption, usage,
+    Feature, ImageRecord, Outcome, Reason, Refused, Report, State, VmRecord, VolumeRecord,
+    encryption, usage,
 };
 use crate::rules::affinity::Burden;
 use crate::rules::hosts::check_not_in_maintenance;
@@ -282,10 +284,39 @@ pub(crate) fn copy_all_ahead(step: &mut Step<'_>) {
         let state = &step.state;
         let users = state.usage.images.get(&id).into_iter().flatten();
         let mut users = users.filter_map(|vm| state.vm(*vm));
-        if let Some(next) = users.find_map(|vm| understudy(state, vm, &[id])) {
+        let next = users.find_map(|vm| understudy(state, vm, &[id]));
+        if let Some(next) = next.or_else(|| second_host(state, id)) {
             want_on(step, next, [id]);
         }
     }
+}
+
+/// Whether a reachable host is fetching an image that only one host has.
+pub(crate) fn awaits_second_copy(state: &State, id: ImageId) -> bool {
+    let is_up = |host| state.host(host).is_some_and(|it| it.is_up());
+    let image = state
+        .image(id)
+        .filter(|it| it.phase == ImagePhase::Ready && is_up(it.host));
+    image.is_some_and(|image| {
+        !image.copies.values().any(|it| *it == ImageCopy::Ready)
+            && (image.copies.iter()).any(|(host, it)| *it == ImageCopy::Wanted && is_up(*host))
+    })
+}
+
+/// The host that keeps the second copy of a template's image. No backup contains a template.
+fn second_host(state: &State, id: ImageId) -> Option<HostId> {
+    let image = state
+        .image(id)
+        .filter(|_| state.has(Feature::TemplateCopies))?;
+    (state.templates()).find(|template| template.images().any(|it| it == id))?;
+    let hosts = (state.compute_hosts())
+        .filter(|host| placement::serves(host).is_ok() && image.phase_on(host.id).is_none());
+    let free = |host: &HostId| {
+        state
+            .space(Storage::Local(*host))
+            .map(|it| it.writable_bytes)
+    };
+    hosts.map(|host| host.id).max_by_key(free)
 }
 
 /// The host that is to have these images beside the VM's own: of those that could run it the one with the most memory to spare, which will

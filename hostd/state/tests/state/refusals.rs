@@ -422,6 +422,7 @@ fn what_is_used_is_not_taken_away() {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            local: false,
             encrypted: false,
         },
     });
@@ -564,6 +565,7 @@ fn what_is_not_ready_does_not_start() {
             pool: None,
             kind: Default::default(),
             for_vm: None,
+            local: false,
             encrypted: false,
         },
     };

@@ -150,6 +150,8 @@ pub struct SharedPool {
     pub(crate) converter: Arc<dyn Converter>,
     /// Its volumes, while it is mounted and known to be the pool.
     files: Arc<Mutex<Option<FileVolumes>>>,
+    /// The server and export for which the mount was made.
+    pub(crate) address: Option<PoolKind>,
     /// Whether the next probe adds [`GUARD`].
     wants_guard: Arc<AtomicBool>,
     /// Somebody has waited for the server in vain since it was looked at last.
@@ -199,6 +201,7 @@ impl SharedPool {
             mounts: Arc::new(KernelMounts),
             converter: Arc::new(ConvertProcess::appliance()),
             files: Arc::default(),
+            address: None,
             wants_guard: Arc::default(),
             silent: Arc::default(),
             probes: Arc::default(),
@@ -238,6 +241,11 @@ impl SharedPool {
         result.map_err(|_| StorageError::Worker)??;
         self.silent.store(false, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Whether the pool was mounted from another server or export.
+    pub(crate) fn is_mounted_elsewhere(&self, kind: &PoolKind) -> bool {
+        self.address.as_ref().is_some_and(|it| it != kind)
     }
 
     /// See [`hostd_state::State::excludes_old_releases`]. Takes effect in [`Self::ensure`].

@@ -260,7 +260,11 @@ impl PartialImage {
                 got,
             });
         }
-        let written = self.file.write_all(bytes);
+        // A thin disk stays thin. The file is in append mode, so the next write follows the hole.
+        let written = match crate::convert::data_runs(bytes).next() {
+            Some(_) => self.file.write_all(bytes),
+            None => self.file.set_len(got),
+        };
         written.map_err(|error| match error.kind() {
             io::ErrorKind::StorageFull => StorageError::Full {
                 wanted: size_max - self.received,

@@ -329,13 +329,26 @@ impl HostVolumes {
     }
 
     fn mounted(&self, pool: PoolId) -> Result<SharedPool, Fault> {
-        self.shared().get(&pool).cloned().ok_or_else(|| {
+        let known = self.shared().get(&pool).cloned();
+        known.filter(|it| !self.has_moved(pool, it)).ok_or_else(|| {
             fault(
                 AWAY,
                 "this host has not mounted the pool yet",
                 "check the pool's condition; the host retries automatically",
             )
         })
+    }
+
+    /// Whether a mount still leads to the pool's former address. Nothing may use it then.
+    fn has_moved(&self, id: PoolId, mounted: &SharedPool) -> bool {
+        let moved = self.places.query(|state| {
+            // An older cluster changes the address while VMs run, and those keep their mount.
+            let pool = state
+                .pool(id)
+                .filter(|_| state.has(hostd_state::Feature::NfsAddresses))?;
+            Some(mounted.is_mounted_elsewhere(&pool.kind))
+        });
+        moved == Some(true)
     }
 
     pub(super) fn store(&self, pool: Option<PoolId>) -> Result<Store, Fault> {
@@ -475,11 +488,15 @@ impl Pools for HostVolumes {
         if plan.kind.properties().medium == Medium::BlockDevices {
             return self.ensure_block(&plan).await;
         }
-        let known = self.shared().get(&plan.pool).cloned();
+        let mut known = self.shared().get(&plan.pool).cloned();
+        if known.take_if(|it| self.has_moved(plan.pool, it)).is_some() {
+            self.give_up_pool(plan.pool).await?;
+        }
         let pool = match known {
             Some(pool) => pool,
             None => {
-                let new = self.new_pool(plan.pool)?;
+                let mut new = self.new_pool(plan.pool)?;
+                new.address = Some(plan.kind.clone());
                 self.shared().entry(plan.pool).or_insert(new).clone()
             }
         };

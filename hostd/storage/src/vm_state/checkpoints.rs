@@ -5,14 +5,17 @@
 //! - No process has run since: the VM's generation is that of the log, and a start removes the file.
 //! - The volume's record is unchanged. Attaching, reverting, resizing and moving all change it.
 //! - The volume's top file, unless it is a block device, has the same inode, size and mtime.
+//! - A volume on external block storage has not been at rest: the VM is only rebooting. An array or
+//!   Ceph cluster can return to an earlier snapshot, and nothing on the device would show that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::ids::{VmId, VolumeId};
+use api::pools::PoolKind;
 use hostd_state::{State, VmRecord};
 use hostd_sys::durable::{self, Readers};
 use rustix::fs::{Mode, OFlags};
@@ -30,17 +33,34 @@ pub struct Stamp {
     pub generation: u64,
     reverts: u32,
     revisions: BTreeMap<VolumeId, u64>,
+    /// The volumes whose logs must not be stored.
+    #[serde(skip)]
+    external: BTreeSet<VolumeId>,
 }
 
 impl Stamp {
     /// The stamp of a VM and its volumes now.
     pub fn of(state: &State, vm: &VmRecord) -> Self {
         let volumes = vm.disks.iter().filter_map(|disk| state.volume(disk.volume));
+        let external = volumes.clone().filter(|volume| {
+            let kind = volume.pool.and_then(|it| Some(&state.pool(it)?.kind));
+            matches!(
+                kind,
+                Some(PoolKind::CephRbd(_) | PoolKind::Iscsi(_) | PoolKind::SharedLun(_))
+            )
+        });
         Self {
+            external: external.map(|it| it.id).collect(),
             generation: vm.generation,
             reverts: vm.snapshots.reverts,
             revisions: volumes.map(|it| (it.id, it.revision)).collect(),
         }
+    }
+
+    /// The stamp of a VM whose next process follows at once.
+    pub fn across_reboot(mut self) -> Self {
+        self.external.clear();
+        self
     }
 
     /// The VM's volumes.
@@ -126,7 +146,8 @@ impl LockedStore<'_> {
     }
 
     /// Durably replaces a VM's logs.
-    pub fn save(&self, vm: VmId, stamp: Stamp, logs: Logs) -> Result<(), StorageError> {
+    pub fn save(&self, vm: VmId, stamp: Stamp, mut logs: Logs) -> Result<(), StorageError> {
+        logs.retain(|volume, _| !stamp.external.contains(volume));
         let path = self.path(vm);
         let temporary = path.with_extension("tmp");
         let write = || {

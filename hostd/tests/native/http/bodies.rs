@@ -173,6 +173,8 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             "vm_create",
             json!({"name": "w", "memory": 64, "vcpus": 1, "boot": {"kernel": {"kernel": "k"}}}),
         ),
+        ("dry_run", json!({"requests": []})),
+        ("host_approve", json!({"code": "a"})),
         ("image_update", json!({})),
         ("network_update", json!({})),
         ("network_reservation_update", json!({})),

@@ -141,6 +141,11 @@ async fn a_machine_that_could_not_follow_the_cluster_is_told_so() {
     assert!(matches!(answer, JoinAnswer::Pending { .. }));
 }
 
+fn approval(code: &str) -> api::hosts::HostApproval {
+    let code = code.to_owned();
+    api::hosts::HostApproval { code }
+}
+
 #[tokio::test]
 async fn a_machine_without_one_waits_until_it_is_approved() {
     let lab = Lab::new().await;
@@ -151,9 +156,17 @@ async fn a_machine_without_one_waits_until_it_is_approved() {
         panic!("it was let in");
     };
     let shown = admin.host_get("beta").await.unwrap();
-    assert_eq!((shown.phase, shown.code), (HostPhase::Pending, Some(code)));
     assert_eq!(
-        admin.host_approve("beta").await.unwrap().phase,
+        (shown.phase, shown.code),
+        (HostPhase::Pending, Some(code.clone()))
+    );
+    let guess = admin
+        .host_approve("beta", &approval("aaaa-aaaa-aaaa"))
+        .await;
+    assert_eq!(guess.unwrap_err().code(), Some(api::ErrorCode::Invalid));
+    let typed = approval(&code.to_uppercase().replace('-', " "));
+    assert_eq!(
+        admin.host_approve("beta", &typed).await.unwrap().phase,
         HostPhase::Joining
     );
     let answer = lab.stranger().host_join(&asks).await.unwrap();
@@ -171,7 +184,8 @@ async fn the_maintenance_of_a_host_is_begun_shown_and_ended() {
     let admin = lab.admin().await;
     reachable(&lab).await;
     lab.stranger().host_join(&asks("beta", None)).await.unwrap();
-    admin.host_approve("beta").await.unwrap();
+    let code = admin.host_get("beta").await.unwrap().code.unwrap();
+    admin.host_approve("beta", &approval(&code)).await.unwrap();
     let (on, off) = (MaintenanceSet { on: true }, MaintenanceSet { on: false });
     let begun = admin.host_maintenance_set("beta", &on).await.unwrap();
     assert_eq!(begun.maintenance.unwrap().staying, []);
@@ -322,7 +336,7 @@ async fn a_machine_asks_until_it_is_approved_and_starts_anew_as_a_member() {
     let told = machine.context.joining.as_ref().unwrap().status().condition;
     assert!(told.unwrap().cause.contains(&code), "the console shows it");
     assert!(!machine.restart.is_cancelled());
-    admin.host_approve("beta").await.unwrap();
+    admin.host_approve("beta", &approval(&code)).await.unwrap();
     machine.restart.cancelled().await;
     // Nothing is acknowledged any more that would be lost.
     let late = machine.stranger().system_join(&wish).await.unwrap_err();

@@ -114,6 +114,22 @@ impl Backups {
         }
     }
 
+    /// Whether a site returns its status now. A site that is known to be down is not asked again.
+    pub(crate) async fn answers(&self, site: SiteId) -> bool {
+        let (is_down, policy) = self.cluster.read(|state| {
+            let is_down = state
+                .site(site)
+                .is_none_or(|it| it.is_paused || it.condition.is_some());
+            (is_down, Policy::of(state, self.loopback))
+        });
+        let Some(peer) = self.peer_of(site).filter(|_| !is_down) else {
+            return false;
+        };
+        let mut reader = StatusReader::new(&peer);
+        let status = tokio::time::timeout(STATUS_TIMEOUT, reader.read(policy)).await;
+        matches!(status, Ok(Ok(_)))
+    }
+
     fn peer_of(&self, site: SiteId) -> Option<SiteAccess> {
         self.cluster.read(|state| state.site(site)?.peer.clone())
     }

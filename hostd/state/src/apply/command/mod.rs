@@ -686,6 +686,13 @@ pub enum Command {
         /// Until then the guest may take its time.
         deadline: Millis,
     },
+    /// Asks the guest to shut down, and fails if it does not. Never powers the VM off.
+    VmShutDown {
+        vm: VmId,
+        task: TaskId,
+        /// Start the VM again afterwards.
+        restart: bool,
+    },
     /// Wanted on disk, to go on from there later.
     VmSuspend { vm: VmId, task: TaskId },
     /// Wanted down now; of a suspended one its state is dropped.

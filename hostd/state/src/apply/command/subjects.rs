@@ -54,9 +54,11 @@ impl Command {
             Self::VmDelete { vm, .. } => vec![Changes(*vm)],
             Self::VmMove { vm, .. } | Self::VmMigrate { vm, .. } => vec![Scope(vm.0)],
             Self::VmReboot { vm, .. } | Self::VmSuspend { vm, .. } => vec![Runs(*vm)],
+            Self::VmShutDown { vm, restart, .. } if *restart => vec![Runs(*vm)],
             // `Operation::Boot` guards starts, because most of them have no command.
             Self::VmStart { vm, .. }
             | Self::VmStop { vm, .. }
+            | Self::VmShutDown { vm, .. }
             | Self::VmKill { vm, .. }
             | Self::VmMigrateCancel { vm, .. }
             | Self::VmMigrationObserved { vm, .. }

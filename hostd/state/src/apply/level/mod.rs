@@ -21,7 +21,7 @@ use crate::jobs::sites;
 use crate::records::{Feature, Gather, Meta, Order, Outcome, Refused, State};
 use crate::transitions::step::to_value;
 use crate::transitions::vms::apply::pending;
-use crate::transitions::{Step, intents, joining, networks};
+use crate::transitions::{Step, images, intents, joining, networks};
 
 /// What this version understands.
 pub const LEVEL: u32 = LISTS.len() as u32;
@@ -125,6 +125,9 @@ pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused>
     }
     if gains(Feature::PendingValues) {
         pending::level_reached(step);
+    }
+    if gains(Feature::TemplateCopies) {
+        images::copy_all_ahead(step);
     }
     Ok(Outcome::default())
 }

@@ -54,6 +54,15 @@ impl State {
         .collect()
     }
 
+    /// The schedules that select a VM and are not paused.
+    pub(crate) fn active_schedules_of<'a>(
+        &'a self,
+        vm: &'a VmRecord,
+    ) -> impl Iterator<Item = &'a ScheduleRecord> {
+        (self.backup_schedules().filter(|it| !it.spec.paused))
+            .filter(|it| self.schedule_selects(&selection(&it.spec, &it.scope), vm))
+    }
+
     /// A backup schedule as the API shows it.
     pub fn backup_schedule_view(&self, schedule: &ScheduleRecord) -> BackupSchedule {
         let mut spec = schedule.spec.clone();

@@ -10,7 +10,7 @@ use api::pools::PoolKind;
 
 use super::{catalog, history, jobs, restore};
 use crate::records::backups::{Access, Job, Notes, TargetRecord, Work};
-use crate::records::{Outcome, Refused, State};
+use crate::records::{Feature, Outcome, Refused, State};
 use crate::transitions::{Step, pools};
 
 /// The longest passphrase, key, URL or prefix, in bytes.
@@ -234,6 +234,22 @@ impl Access {
 
 fn check(state: &State, id: BackupTargetId, access: &Access) -> Result<(), Refused> {
     access.check()?;
+    let is_new = state
+        .backup_target(id)
+        .is_none_or(|it| it.access.location != access.location);
+    if let BackupLocation::Nfs { server, export } = &access.location
+        && is_new
+        && state.has(Feature::NfsAddresses)
+        && let Some(pool) = state.pools().find(|pool| {
+            matches!(&pool.kind, api::pools::PoolKind::Nfs { server: its, export: root }
+                if its.eq_ignore_ascii_case(server) && std::path::Path::new(export).starts_with(root))
+        })
+    {
+        return Err(Refused::invalid(
+            format!("the backups would be lost together with pool `{}`, whose export this is", pool.name),
+            "choose another server, or at least another export",
+        ));
+    }
     let address = access.location.address();
     let mut others = state.backup_targets().filter(|other| other.id != id);
     match others.find(|other| other.access.location.address() == address) {

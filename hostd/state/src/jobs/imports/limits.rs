@@ -144,7 +144,7 @@ pub(super) fn check_settings(spec: &ImportPlanCreate) -> Result<(), Refused> {
         let message = "`sync_interval_seconds` requires the mode `warm`";
         return Err(Refused::invalid(message, "omit the setting"));
     }
-    if spec.require_snapshot && spec.mode != ImportMode::Instant {
+    if spec.require_snapshot == Some(true) && spec.mode != ImportMode::Instant {
         let message = "`require_snapshot` requires the mode `instant`";
         return Err(Refused::invalid(message, "omit the setting"));
     }

@@ -91,7 +91,7 @@ pub(super) fn update(
     spec.force_power_off = update.force_power_off.unwrap_or(may_power_off);
     spec.concurrency = update.concurrency.or(spec.concurrency);
     spec.sync_interval_seconds = update.sync_interval_seconds.or(spec.sync_interval_seconds);
-    spec.require_snapshot = update.require_snapshot.unwrap_or(spec.require_snapshot);
+    spec.require_snapshot = (update.require_snapshot.or(spec.require_snapshot)).filter(|it| *it);
     if let Some(limit) = update.bandwidth_mib_per_second {
         spec.bandwidth_mib_per_second = (limit > 0).then_some(limit);
     }

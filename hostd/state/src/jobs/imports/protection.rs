@@ -51,7 +51,7 @@ pub(super) fn proceed(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry)
 
 /// Continues without a snapshot, unless the plan requires one and the guest has not run yet.
 pub(super) fn missing(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry, why: &Fault) {
-    match plan.spec.require_snapshot && !entry.has_run(step.state) {
+    match plan.spec.require_snapshot == Some(true) && !entry.has_run(step.state) {
         true => cutover::abort(step, entry, why),
         false => entry.unprotected = Some(limits::fault(why).condition(step.at)),
     }

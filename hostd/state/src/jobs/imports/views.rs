@@ -171,7 +171,10 @@ impl State {
             name: spec.name,
             source: plan.source,
             selection: spec.selection,
-            mappings: spec.mappings,
+            mappings: api::import_plans::ImportMappings {
+                local: spec.mappings.pool.is_none(),
+                ..spec.mappings
+            },
             mode: spec.mode,
             warm: spec.mode == ImportMode::Warm,
             shut_down_sources: spec.shut_down_sources,
@@ -185,7 +188,7 @@ impl State {
             revision: plan.revision,
             sync_interval_seconds: (spec.mode == ImportMode::Warm)
                 .then(|| plan.sync_interval_seconds()),
-            require_snapshot: spec.require_snapshot,
+            require_snapshot: spec.require_snapshot == Some(true),
             anti_spoofing: spec.anti_spoofing,
             new_identity: spec.new_identity,
             no_vmware_tools: spec.no_vmware_tools,

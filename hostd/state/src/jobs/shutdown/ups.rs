@@ -147,7 +147,7 @@ fn cancel_tasks(step: &mut Step<'_>) {
 fn shorten_stops(step: &mut Step<'_>, limit_ms: u64) {
     let is_slow = |vm: &&VmRecord| match vm.stop {
         Some(StopMode::Within { timeout_ms, .. }) => timeout_ms > limit_ms,
-        Some(StopMode::Graceful { .. }) => true,
+        Some(StopMode::Graceful { .. } | StopMode::Request { .. }) => true,
         Some(StopMode::Kill) | None => false,
     };
     let slow = step.state.vms().filter(is_slow);

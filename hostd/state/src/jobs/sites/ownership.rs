@@ -5,16 +5,17 @@ use api::ids::{BackupId, HostId, SiteId, TaskId, VmId};
 use api::sites::{ReplicaRole, ReplicaSelection};
 use api::tasks::TaskKind;
 use api::units::Millis;
-use api::vms::{VmIntent, VmPhase};
+use api::vms::{NicUpdate, VmIntent, VmPhase};
 
 use super::{change_replica, fresh_id, protection, sending, unconfirmed, update_vm};
 use crate::jobs::backups::jobs;
 use crate::records::backups::{Job, Work};
 use crate::records::sites::{Receiving, ReplicaRecord, Sending, replicas_of};
+use crate::records::vms::changes::VmChange;
 use crate::records::vms::{StopMode, Want};
 use crate::records::volumes::on_demand::BackupDisk;
 use crate::records::{Fault, Feature, Outcome, Refused, VmRecord};
-use crate::transitions::vms::{life, observed};
+use crate::transitions::vms::{life, observed, plug};
 use crate::transitions::volumes::refresh;
 use crate::transitions::{Step, backups};
 
@@ -264,6 +265,9 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
                 let is_back = replica.sending.is_handed_back && replica.sending.is_clean && is_sent;
                 // A guest that was left running has rebooted.
                 abort_start(step, vm);
+                if step.state.has(Feature::FencedVms) {
+                    silence(step, site, vm);
+                }
                 if is_back {
                     begin_saving(step, vm);
                 }
@@ -275,6 +279,28 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         if let Err(refused) = result {
             sending::set_condition(step, vm, &Fault::from(refused));
         }
+    }
+}
+
+/// Disconnects a VM that now runs at the other site, and then asks its guest to shut down. Its disks
+/// keep the writes that were not replicated.
+fn silence(step: &mut Step<'_>, site: SiteId, id: VmId) {
+    let running = (step.state.vm(id)).filter(|it| it.phase == VmPhase::Running);
+    let Some(vm) = running.filter(|it| it.plugs.is_empty()) else {
+        return;
+    };
+    let connected = vm.nics.iter().find(|it| !it.disconnected);
+    let disconnect = connected.map(|nic| VmChange::UpdateNic {
+        mac: nic.mac.clone(),
+        to: NicUpdate {
+            disconnected: Some(true),
+            ..NicUpdate::default()
+        },
+    });
+    let task = TaskId(fresh_id(step, site));
+    if disconnect.is_none_or(|it| plug::change(step, id, task, &it).is_err()) {
+        // An operation that refuses the stop ends by itself, and the next command tries again.
+        let _ = life::stop(step, id, task, NO_DEADLINE);
     }
 }
 

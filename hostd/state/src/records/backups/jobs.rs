@@ -190,6 +190,9 @@ impl Restore {
 /// A temporary volume that holds a disk of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attachment {
+    /// Whether the backup is one of the VM itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_own: bool,
     pub(crate) vm: VmId,
     pub(crate) bus: Option<DiskBus>,
     /// The request's task.

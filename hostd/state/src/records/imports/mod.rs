@@ -439,7 +439,7 @@ impl<'a> Order<'a> {
     pub(crate) fn requires_snapshot(&self) -> bool {
         match self.method() {
             ImportMethod::Warm => true,
-            ImportMethod::Instant => self.spec.require_snapshot,
+            ImportMethod::Instant => self.spec.require_snapshot == Some(true),
             ImportMethod::Cold | ImportMethod::Export => false,
         }
     }

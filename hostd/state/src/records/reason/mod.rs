@@ -67,6 +67,14 @@ reasons! {
     HostFenced = "host_fenced", Unavailable, AfterRepair, "the VM restarts automatically";
     PointUnchecked = "point_unchecked", WrongPhase, AfterRepair, "{}";
 
+    ShutdownIgnored = "shutdown_ignored", WrongPhase, AfterRepair,
+        "shut it down from inside the guest, or accept the loss of unwritten data with \
+         `lqx vm power-off`",
+        "vm_kill": "shut it down from inside the guest, or power it off and lose unwritten data";
+    RiskNotAccepted = "risk_not_accepted", ConsentRequired, Never,
+        "if this is meant, repeat the request with `--accept-risk` or the header \
+         `Lqx-Accept-Risk: 1`";
+
     SoleImages = "sole_images", InUse, AfterRepair,
         "repeat the request, which copies them to another host, or delete them";
 

@@ -98,6 +98,13 @@ pub enum StopMode {
         /// Identifies the request, so that a stop during a reboot gets its whole time.
         revision: u64,
     },
+    /// Like `Within`, but when the time is over the request fails and the guest keeps running.
+    Request {
+        /// The guest's time.
+        timeout_ms: u64,
+        /// Identifies the request.
+        revision: u64,
+    },
     /// At once.
     Kill,
 }

@@ -40,9 +40,6 @@ impl State {
         if vm.on_host_loss != OnHostLoss::Restart {
             return Some("the VM is set to stay on its host if the host fails".to_owned());
         }
-        if vm.is_up() && vm.leased {
-            return None;
-        }
         let hosts = self.hosts.len();
         if hosts < HOSTS_MIN {
             return Some(format!(
@@ -59,7 +56,7 @@ impl State {
             return Some("a LUN of the VM does not support persistent reservations".to_owned());
         }
         let restart = "the VM did not qualify when it started; reboot or live-migrate it";
-        vm.is_up().then(|| restart.to_owned())
+        (vm.is_up() && !vm.leased).then(|| restart.to_owned())
     }
 }
 

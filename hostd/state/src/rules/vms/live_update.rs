@@ -96,7 +96,7 @@ fn drop_unchanged(state: &State, vm: &VmRecord, update: &mut VmUpdate) {
     });
     update.nics.take_if(|new| {
         let macs: Vec<_> = vm.nics.iter().map(|nic| nic.mac.clone()).collect();
-        spec::nics(state, (vm.id, vm.os), &spec::nics_of(vm, new), &macs)
+        spec::nics(state, (vm.id, vm.os), &spec::nics_of(state, vm, new), &macs)
             .is_ok_and(|nics| nics == vm.nics)
     });
     update.pci_slots.take_if(|new| {

@@ -363,14 +363,43 @@ pub(crate) fn disks_of(state: &State, vm: &VmRecord, new: &[DiskSpec]) -> Vec<Di
 }
 
 /// The same for its NICs. A NIC without a MAC address is a new one.
-pub(crate) fn nics_of(vm: &VmRecord, new: &[NicSpec]) -> Vec<NicSpec> {
+pub(crate) fn nics_of(state: &State, vm: &VmRecord, new: &[NicSpec]) -> Vec<NicSpec> {
     let mut all = new.to_vec();
     for nic in &mut all {
         let mac = nic.mac.as_deref().unwrap_or_default();
         let own = vm.nics.iter().find(|it| it.mac.eq_ignore_ascii_case(mac));
         own.into_iter().for_each(|own| nic.inherit(own));
+        if nic.security.is_none() && state.has(Feature::KeptFirewalls) {
+            nic.security = own.map(|it| it.security.to_spec());
+        }
     }
+    inherit_security(
+        state,
+        &mut all,
+        &Vec::from_iter(vm.nics.iter().map(Into::into)),
+    );
     all
+}
+
+/// Gives each NIC without security settings the security groups of the NIC that it replaces at its
+/// position. Anti-spoofing is on, as for any new NIC.
+pub(crate) fn inherit_security(state: &State, new: &mut [NicSpec], old: &[NicSpec]) {
+    let kept = Vec::from_iter(
+        new.iter()
+            .filter_map(|it| it.mac.as_deref().map(str::to_lowercase)),
+    );
+    for (nic, old) in new.iter_mut().zip(old) {
+        let is_replaced = old.mac.as_ref().is_none_or(|mac| !kept.contains(mac));
+        let groups = old.security.iter().flat_map(|it| &it.groups);
+        if nic.security.is_none() && is_replaced && state.has(Feature::KeptFirewalls) {
+            for group in groups {
+                nic.security
+                    .get_or_insert_default()
+                    .groups
+                    .push(group.clone());
+            }
+        }
+    }
 }
 
 /// Another VM that has the volume, and cannot have it together with this one.

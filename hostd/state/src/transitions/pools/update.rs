@@ -9,7 +9,7 @@ use api::pools::{CephRbd, Iscsi, PoolKind, PoolPhase, PoolUpdate};
 
 use super::{block, datastore};
 use crate::records::pools::replicated;
-use crate::records::{Feature, Order, PoolRecord, Refused, State};
+use crate::records::{Feature, Order, PoolRecord, Refused, State, VolumeRecord, refused};
 use crate::rules::vms::spec;
 use crate::transitions::{Step, edits, everywhere};
 
@@ -86,10 +86,45 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
             locks.status.enabled = false;
             locks.status.problem = Some("the address has changed since the check".to_owned());
         }
-        pool.kind = reconnected(step.state, &pool, kind.clone())?;
+        let kind = reconnected(step.state, &pool, kind.clone())?;
+        let moves = matches!(kind, PoolKind::Nfs { .. }) && kind != pool.kind;
+        if moves && step.state.has(Feature::NfsAddresses) {
+            check_idle(step.state, &pool)?;
+        }
+        pool.kind = kind;
     }
     step.put_pool(pool);
     Ok(())
+}
+
+/// Refuses while anything writes to an export. Its open files would stay on the old server, which
+/// may hold another copy of the data than the new one.
+fn check_idle(state: &State, pool: &PoolRecord) -> Result<(), Refused> {
+    let is_here = |volume: &VolumeRecord| {
+        volume.pool == Some(pool.id) || volume.moving.iter().any(|it| it.to == Some(pool.id))
+    };
+    let vms = state.vms().filter(|vm| {
+        let mut volumes = vm.volumes().filter_map(|it| state.volume(it));
+        (vm.is_up() || vm.snapshots.work.is_some())
+            && (state.home_pool(vm) == Some(pool.id) || volumes.any(is_here))
+    });
+    let volumes = state.volumes().filter(|it| {
+        is_here(it) && (it.task.is_some() || it.moving.is_some() || it.on_demand.is_some())
+    });
+    let users = (vms.map(|it| format!("VM `{}`", it.name)))
+        .chain(volumes.map(|it| format!("the task of volume `{}`", it.name)));
+    match &Vec::from_iter(users)[..] {
+        [] => Ok(()),
+        users => Err(Refused::in_use(
+            format!(
+                "pool `{}` is in use by {}",
+                pool.name,
+                refused::listed(users)
+            ),
+            "stop or suspend its VMs before you copy the export or change its address; to move \
+             without downtime, add a second pool and evacuate this one",
+        )),
+    }
 }
 
 pub(super) fn other_storage(pool: &Name) -> Refused {

@@ -1,6 +1,6 @@
 //! Keeps a task running until its aftermath no longer refuses the next request.
 
-use api::ids::{PoolId, TaskId, VmId, VolumeId};
+use api::ids::{ImageId, PoolId, TaskId, VmId, VolumeId};
 use api::tasks::{Task, TaskKind};
 use api::units::Percent;
 use api::vms::VmPhase;
@@ -11,11 +11,12 @@ use super::jobs::Status;
 use crate::records::tasks::{Children, Job, Work};
 use crate::records::vms::snapshots::SnapshotAct;
 use crate::records::{Feature, HostRecord, State};
-use crate::transitions::{Step, moves};
+use crate::transitions::{Step, images, moves};
 
 impl Step<'_> {
     /// Takes a task from its owner. It succeeds once none of these VMs and volumes is starting,
-    /// deleting a snapshot or being deleted, and none of these pools [is being read](is_being_read).
+    /// deleting a snapshot or being deleted, none of these pools [is being read](is_being_read), and
+    /// none of these images awaits its second copy.
     pub(crate) fn task_settles(&mut self, id: TaskId, objects: Vec<Uuid>) {
         let is_running = self.state.task(id).is_some_and(|it| it.ended_at.is_none());
         if objects.is_empty() || !is_running || !self.state.has(Feature::SettledTasks) {
@@ -33,10 +34,11 @@ pub(crate) fn status(state: &State, task: &Task, objects: &[Uuid]) -> Status {
             false => Status::Ended(Err(moves::cancellation(state).error())),
         };
     }
-    match objects
-        .iter()
-        .any(|it| is_busy(state, *it) || is_being_read(state, *it))
-    {
+    match objects.iter().any(|it| {
+        is_busy(state, *it)
+            || is_being_read(state, *it)
+            || images::awaits_second_copy(state, ImageId(*it))
+    }) {
         true => Status::Running(Percent(99)),
         false => Status::Ended(Ok(())),
     }

@@ -60,7 +60,8 @@ pub(super) fn deploy(
     }
     let mut disks = template.disks.clone();
     grow_first_disk(&mut disks, request.disk_size)?;
-    let common = config::overridden(&template.config, &request.settings)?;
+    let mut common = config::overridden(&template.config, &request.settings)?;
+    crate::rules::vms::spec::inherit_security(step.state, &mut common.nics, &template.config.nics);
     if request.host.is_none() && !common.passthrough.is_empty() {
         return Err(Refused::invalid(
             "PCI passthrough requires a specific host",

@@ -206,11 +206,15 @@ pub(crate) fn apply(
                 }
                 step.task_begin(*task, TaskKind::TemplateCreate, id.0)
             })?;
-            match &template.capture {
-                Some(capture) => touch_vm(step, capture.vm),
-                None => step.task_succeeded(*task),
-            }
+            let source = template.capture.as_ref().map(|it| it.vm);
             put(step, template);
+            match source {
+                Some(vm) => touch_vm(step, vm),
+                None => {
+                    let copies = replicate(step, id);
+                    step.task_settles(*task, copies);
+                }
+            }
             return Ok(Outcome::task(id.0, *task));
         }
         TemplateChange::Progress(percent) => {
@@ -479,11 +483,30 @@ fn captured(
         step.assign_image_key(disk.image, *volume);
     }
     template.variables = variables;
+    let id = template.id;
     put(step, template);
-    let discarded = live::discard(step, &capture);
-    step.task_settles(capture.task, discarded);
+    let mut awaited = live::discard(step, &capture);
+    awaited.extend(replicate(step, id));
+    step.task_settles(capture.task, awaited);
     touch_vm(step, capture.vm);
     Ok(())
+}
+
+/// Has a second host fetch the template's images, and returns those that lack a second copy.
+fn replicate(step: &mut Step<'_>, id: TemplateId) -> Vec<Uuid> {
+    if !step.state.has(Feature::TemplateCopies) {
+        return Vec::new();
+    }
+    super::images::copy_all_ahead(step);
+    let images = step
+        .state
+        .templates
+        .all
+        .get(id.0)
+        .into_iter()
+        .flat_map(|it| it.images());
+    let awaited = images.filter(|it| super::images::awaits_second_copy(step.state, *it));
+    awaited.map(|it| it.0).collect()
 }
 
 /// `OWNER-disk0`, or the next free number.

@@ -3,16 +3,19 @@
 use api::ids::{TaskId, VmId};
 use api::tasks::TaskKind;
 use api::units::Millis;
-use api::vms::{VmIntent, VmPhase};
+use api::vms::{Disk, VmIntent, VmPhase};
 
 use super::nic_settings;
 use crate::records::vms::StopMode;
 use crate::records::{Feature, Outcome, Refused, State, VmRecord};
 use crate::rules::conflicts::Operation;
 use crate::rules::resource_pools::admission::{self, Failover};
-use crate::rules::vms::{hardware, pci_slots, queues};
+use crate::rules::vms::{firmware, hardware, pci_slots, queues};
 use crate::rules::{backing, can, cpu, numa, reserve};
 use crate::transitions::Step;
+
+/// How long a guest has to shut down. Less than the 300 seconds for which clients wait for a task.
+const SHUTDOWN_TIMEOUT_MS: u64 = 240_000;
 
 /// A copy of a VM's record to change, brought up to the cluster's level.
 pub(crate) fn get(step: &Step<'_>, id: VmId) -> Result<VmRecord, Refused> {
@@ -80,6 +83,7 @@ pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
     vm.turn = None;
     // Where none can come, what it has is all. One that goes on stays what it was made as.
     if vm.on_disk.is_none() {
+        detach_own_backups(state, vm);
         hardware::apply_next_machine(vm);
         vm.vacated_targets.clear();
         vm.memory_least = vm.memory_max.map(|_| vm.memory);
@@ -97,12 +101,51 @@ pub(crate) fn launch(state: &State, vm: &mut VmRecord) {
     pci_slots::maintain(state, vm);
 }
 
+/// A guest that boots with a copy of its own disk can take the copy for its root file system.
+fn detach_own_backups(state: &State, vm: &mut VmRecord) {
+    let is_own = |disk: &Disk| {
+        let attachment = state.backups.attachments.get(&disk.volume);
+        disk.read_only && attachment.is_some_and(|it| it.is_own && it.vm == vm.id)
+    };
+    let kept = Vec::from_iter(vm.disks.iter().filter(|it| !is_own(it)).cloned());
+    if kept.len() < vm.disks.len() {
+        let old = std::mem::replace(&mut vm.disks, kept);
+        firmware::renumber_boot_disks(state, vm, &old);
+    }
+}
+
 /// Wanted down, in the guest's own time until the deadline.
 pub(crate) fn stop(
     step: &mut Step<'_>,
     id: VmId,
     task: TaskId,
     deadline: Millis,
+) -> Result<Outcome, Refused> {
+    stop_by(step, id, task, graceful(step, deadline))
+}
+
+/// Asks the guest to shut down or reboot. The task fails if the guest takes too long.
+pub(crate) fn shut_down(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    restart: bool,
+) -> Result<Outcome, Refused> {
+    let mode = StopMode::Request {
+        timeout_ms: SHUTDOWN_TIMEOUT_MS,
+        revision: step.revision,
+    };
+    match restart {
+        true => reboot_by(step, id, task, mode),
+        false => stop_by(step, id, task, mode),
+    }
+}
+
+fn stop_by(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    mode: StopMode,
 ) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
     can::stop(step.state, Operation::Stop, &vm)?;
@@ -111,7 +154,7 @@ pub(crate) fn stop(
         return Ok(mark_stopped(step, vm, task));
     }
     vm.tasks.push(task);
-    bring_down(&mut vm, graceful(step, deadline));
+    bring_down(&mut vm, mode);
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
 }
@@ -190,12 +233,21 @@ pub(crate) fn reboot(
     task: TaskId,
     deadline: Millis,
 ) -> Result<Outcome, Refused> {
+    reboot_by(step, id, task, graceful(step, deadline))
+}
+
+fn reboot_by(
+    step: &mut Step<'_>,
+    id: VmId,
+    task: TaskId,
+    mode: StopMode,
+) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
     step.state.permits(Operation::Reboot, &vm)?;
     step.task_begin(task, TaskKind::VmReboot, id.0)?;
     vm.tasks.push(task);
     vm.phase = VmPhase::Stopping;
-    vm.stop = Some(graceful(step, deadline));
+    vm.stop = Some(mode);
     vm.restart_after_stop = true;
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))

@@ -204,6 +204,15 @@ pub(crate) fn observed(
             }
             vm.frozen_since = may_be.then_some(step.at);
         }
+        (_, VmReport::ShutdownIgnored { revision }) => match vm.stop {
+            Some(StopMode::Request {
+                timeout_ms,
+                revision: asked,
+            }) if asked == *revision && vm.phase == VmPhase::Stopping => {
+                keeps_running(step, &mut vm, timeout_ms / 1000);
+            }
+            _ => return void,
+        },
         (_, VmReport::GuestinfoErased { version, keys }) => {
             if !guestinfo::erase(&mut vm, *version, keys) {
                 return void;
@@ -217,6 +226,20 @@ pub(crate) fn observed(
     }
     step.put_vm(vm);
     void
+}
+
+/// Withdraws a shutdown that the guest has ignored.
+fn keeps_running(step: &mut Step<'_>, vm: &mut VmRecord, seconds: u64) {
+    (vm.phase, vm.intent) = (VmPhase::Running, VmIntent::Running);
+    (vm.stop, vm.restart_after_stop) = (None, false);
+    let name = &vm.name;
+    let message = format!("VM `{name}` did not shut down within {seconds} s, and keeps running");
+    let error = ApiError::from(Reason::ShutdownIgnored.refusal(step.state, message));
+    settle(step, vm, |kind| {
+        matches!(kind, TaskKind::VmStop | TaskKind::VmReboot).then(|| Err(error.clone()))
+    });
+    // The request may have come while the VM was starting.
+    came_up(step, vm);
 }
 
 /// Records a crash or the state of the devices. Returns whether the record has changed.

@@ -218,7 +218,12 @@ pub(crate) fn update(
         snapshots::keep_disks(step.state, &vm)?;
     }
     if let Some(specs) = &update.nics {
-        let new = nics(step.state, (id, vm.os), &nics_of(&vm, specs), macs)?;
+        let new = nics(
+            step.state,
+            (id, vm.os),
+            &nics_of(step.state, &vm, specs),
+            macs,
+        )?;
         let old = std::mem::replace(&mut vm.nics, new);
         nic_settings::replaced(step.state, &mut vm, &old, update.boot.is_some());
         seeds::check_changed_nics(step.state, &vm)?;

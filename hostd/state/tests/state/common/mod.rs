@@ -262,6 +262,7 @@ impl World {
                 pool: None,
                 kind: Default::default(),
                 for_vm: None,
+                local: false,
                 encrypted: false,
             },
         }

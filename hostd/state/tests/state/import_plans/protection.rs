@@ -61,7 +61,7 @@ fn a_missing_snapshot_is_an_alert_or_if_required_restarts_the_source() {
     assert_eq!(view(&world).warnings.len(), 1);
 
     let mut spec = spec(ImportMode::Instant);
-    spec.require_snapshot = true;
+    spec.require_snapshot = Some(true);
     let mut world = started(spec, 1);
     shut_down(&mut world);
     cut_over(&mut world);

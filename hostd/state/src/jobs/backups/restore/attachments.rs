@@ -42,6 +42,17 @@ pub(crate) fn request(
         ));
     }
     state.permits(Operation::AttachBackup, vm)?;
+    let is_own =
+        state.has(Feature::SafeCopies) && state.backup(backup).is_some_and(|it| it.vm == vm.id);
+    if is_own && !vm.is_up() {
+        return Err(Refused::wrong_phase(
+            format!(
+                "VM `{}` would boot with two copies of its own disk",
+                vm.name
+            ),
+            "start the VM first, or attach the disk to another VM",
+        ));
+    }
     // The guest would be paused until the prune has released the repository.
     let target = catalog::readable(state, backup)?.0.target;
     let mut jobs = state.backup_jobs();
@@ -71,6 +82,7 @@ pub(crate) fn request(
         step.task_begin(ids.task, TaskKind::BackupRestore, ids.volume.0)
     })?;
     let attachment = Attachment {
+        is_own,
         vm,
         bus: request.bus,
         task: ids.task,

@@ -39,7 +39,7 @@ use crate::rules::affinity::Burden;
 use crate::rules::backups::is_idle;
 use crate::rules::conflicts::Operation;
 use crate::rules::space::Need;
-use crate::rules::vms::spec::nics_of;
+use crate::rules::vms::spec::{inherit_security, nics_of};
 use crate::rules::{can, placement};
 use crate::transitions::networks::addresses;
 use crate::transitions::templates::{config, disk_name};
@@ -79,6 +79,9 @@ pub(super) fn request(
     let original = state.vm(contents.vm).filter(|_| request.in_place);
     if let Some(vm) = original {
         Source::Backup.keep_nic_settings(&mut contents.config, vm);
+        if state.has(Feature::KeptFirewalls) && groups.is_empty() {
+            settings::keep_security(&mut contents.config, vm);
+        }
     }
     let mut config = settings::for_request(state, &contents, &backup.renamed_networks, request)?;
     if let Some(vm) = original {
@@ -86,8 +89,10 @@ pub(super) fn request(
             can::delete_data(state, vm)?;
         }
         if let Some(nics) = &request.settings.nics {
-            config.nics = nics_of(vm, nics);
+            config.nics = nics_of(state, vm, nics);
         }
+    } else if request.settings.nics.is_some() {
+        inherit_security(state, &mut config.nics, &contents.config.nics);
     }
     if state.has(Feature::Adoption) {
         settings::check_groups(state, &config)?;

@@ -3,12 +3,12 @@
 use api::backups::VmRestore;
 use api::ids::{NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
-use api::vms::{VmCreate, VmSetting};
+use api::vms::{VmCreate, VmPhase, VmSetting};
 
 use crate::records::access::Restrictions;
 use crate::records::backups::Contents;
 use crate::records::vms::pending::fields;
-use crate::records::{Refused, State};
+use crate::records::{Feature, Refused, State, VmRecord};
 use crate::transitions::templates::config;
 use crate::transitions::vms::{nic_settings, order};
 
@@ -38,10 +38,45 @@ pub(super) fn for_request(
     if !request.in_place && !request.keep_identity {
         forget_identity(&mut config);
     }
+    if !request.in_place && !request.keep_identity && state.has(Feature::SafeCopies) {
+        config.autostart = false;
+        let has_original = has_original(state, contents);
+        let is_mapped = |network: &Ref| {
+            (request.networks.keys()).any(|source| source.parse().as_ref() == Ok(network))
+        };
+        for nic in &mut config.nics {
+            if has_original && !is_mapped(&nic.network) {
+                nic.disconnected = Some(true);
+            }
+        }
+    }
     if request.settings.nics.is_none() {
         map_networks(state, &mut config, renamed, request)?;
     }
     config::overridden(&config, &request.settings)
+}
+
+/// Whether the backup's VM still exists, perhaps restored under another ID. A copy would compete
+/// with it for its host name and for the addresses that are set in the guest.
+pub(super) fn has_original(state: &State, contents: &Contents) -> bool {
+    let is_same = |vm: &&VmRecord| vm.id == contents.vm || Some(vm.uuid()) == contents.config.uuid;
+    (state.vms().filter(is_same)).any(|vm| vm.phase != VmPhase::Deleting)
+}
+
+/// Gives the NICs of a restore in place the security settings that they have now. A NIC that has
+/// since been replaced gets those of the NIC at its position.
+pub(super) fn keep_security(config: &mut VmCreate, vm: &VmRecord) {
+    for (index, nic) in config.nics.iter_mut().enumerate() {
+        if let Some(own) = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref()) {
+            nic.security = Some(own.security.to_spec());
+        } else if let Some(successor) = vm.nics.get(index) {
+            let (now, old) = (
+                successor.security.to_spec(),
+                nic.security.get_or_insert_default(),
+            );
+            (old.anti_spoofing, old.groups) = (now.anti_spoofing, now.groups);
+        }
+    }
 }
 
 fn check_request(request: &VmRestore) -> Result<(), Refused> {

@@ -12,6 +12,7 @@ use crate::records::backups::{Contents, Restore};
 use crate::records::{State, VmRecord};
 use crate::transitions::networks::addresses;
 
+const DISCONNECTED: &str = "the unmapped NICs are disconnected, because the original VM exists";
 const HOST_DEVICES: &str = "PCI devices and shared folders are not part of a backup";
 
 impl State {
@@ -43,6 +44,14 @@ impl State {
             let config = &mut plan.config.clone();
             let owner = (vm.id, project, caller);
             warnings.extend(settings::reconnect(self, owner, contents, request, config));
+            let is_cut_off = plan
+                .config
+                .nics
+                .iter()
+                .any(|it| it.disconnected == Some(true));
+            if is_cut_off && !request.keep_identity && settings::has_original(self, contents) {
+                warnings.push(DISCONNECTED.to_owned());
+            }
             warnings.extend((self.schedule_warning(contents)).filter(|_| request.keep_identity));
         }
         for (index, (disk, id)) in contents.disks.iter().zip(&plan.volumes).enumerate() {

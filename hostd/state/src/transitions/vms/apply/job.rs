@@ -20,13 +20,13 @@ use api::{ApiError, ErrorCode};
 use super::caller::if_allowed;
 use super::{Request, has_guest, mark_stopped, subtask};
 use crate::records::vms::changes::{Caller, Job, Layout, LiveChanges, Stage, Target, VmChange};
-use crate::records::{Feature, Refused, State, VmRecord};
+use crate::records::{Feature, Problem, Reason, Refused, State, VmRecord};
 use crate::rules::resource_pools::admission::{self, Failover};
 use crate::rules::{can, reserve};
 use crate::transitions::vms::{life, plug, spec};
 use crate::transitions::{Step, sdn};
 
-/// How long a guest has to shut down, as for a stop without a timeout of its own.
+/// Below [`Feature::GuestShutdowns`], the time after which a guest is powered off.
 const SHUTDOWN_TIMEOUT_MS: u64 = 60_000;
 
 /// The result of a job that has ended.
@@ -149,11 +149,18 @@ impl Job {
                 let stored = if_allowed(step, id, |step| self.target.configure(step, id));
                 self.enter(stored.map(|()| Stage::Stored))
             }
+            (Stage::Restart, Some(error)) if error.reason() == Some(Reason::ShutdownIgnored) => {
+                self.stage = Stage::RollBack(error);
+                None
+            }
             // Also after a failover, which starts the VM without passing `during_restart`.
             (Stage::Restart, _) => {
                 let deadline = Millis(step.at.0.saturating_add(SHUTDOWN_TIMEOUT_MS));
                 let begun = self.begin(step, |_, step, task| {
-                    life::reboot(step, id, task, deadline).map(drop)
+                    match step.state.has(Feature::GuestShutdowns) {
+                        true => life::shut_down(step, id, task, true).map(drop),
+                        false => life::reboot(step, id, task, deadline).map(drop),
+                    }
                 });
                 match begun {
                     Ok(()) => None,

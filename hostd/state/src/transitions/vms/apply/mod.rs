@@ -88,6 +88,24 @@ pub(crate) fn apply(step: &mut Step<'_>, request: &Request) -> Result<Outcome, R
     Ok(Outcome::task(id.0, task))
 }
 
+/// Gives a VM the result of its job at once. Only for a trial.
+pub(crate) fn complete(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
+    let mut before = life::get(step, id)?;
+    let Some(job) = before.applying.take() else {
+        return Ok(());
+    };
+    mark_stopped(step, before.clone());
+    job.target.configure(step, id)?;
+    job.target.delete_volumes(step, id, job.task)?;
+    let mut vm = life::get(step, id)?;
+    (vm.phase, vm.restart_after_stop) = match job.stage {
+        crate::records::vms::changes::Stage::Restart => (VmPhase::Stopping, true),
+        _ => (before.phase, before.restart_after_stop),
+    };
+    step.put_vm(vm);
+    Ok(())
+}
+
 /// Leaves a VM only the pending values that a request has not superseded.
 fn keep_pending(step: &mut Step<'_>, vm: &VmRecord, remaining: Option<&[PendingValue]>) {
     if let Some(remaining) = remaining {

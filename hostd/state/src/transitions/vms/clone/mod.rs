@@ -27,7 +27,7 @@ use super::{creation, life, snapshots};
 use crate::records::files::Files;
 use crate::records::vms::snapshots::SnapshotRecord;
 use crate::records::volumes::{Original, Variables};
-use crate::records::{Fault, Gather, Outcome, Refused, State, VmRecord, VolumeRecord};
+use crate::records::{Fault, Feature, Gather, Outcome, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::can;
 use crate::rules::conflicts::Operation;
 use crate::rules::vms::{hardware, pci_slots, spec};
@@ -116,6 +116,7 @@ pub(crate) fn clone(
     if let Some(snapshot) = snapshot {
         snapshot.platform.put_back(&mut clone);
     }
+    clone.autostart &= !step.state.has(Feature::SafeCopies);
     clone.next_machine = vm.next_machine;
     hardware::apply_next_machine(&mut clone);
     pci_slots::adopt(step.state, &mut clone, &vm.named_pci_slots());

@@ -2,13 +2,13 @@
 
 use api::ids::VmId;
 use api::names::Ref;
-use api::snapshots::{SnapshotRevertPreview, SnapshotState};
+use api::snapshots::SnapshotRevertPreview;
 use api::vms::MachineType;
 use api::vms::VM_SETTINGS;
 use serde_json::Value;
 
 use super::hardware;
-use crate::records::vms::snapshots::Settings;
+use crate::records::vms::snapshots::{Settings, SnapshotAct};
 use crate::records::{State, VmRecord, json};
 
 /// The effect of the VM's revert in progress.
@@ -22,15 +22,23 @@ pub(crate) fn of_revert(state: &State, vm: VmId) -> Option<SnapshotRevertPreview
         Some(recorded) => between(state, vm, &after, recorded),
         None => vec!["any other hardware, which this older snapshot has not recorded".to_owned()],
     };
-    let machine = snapshot.platform.machine;
-    if snapshot.state == SnapshotState::Memory && machine < MachineType::Q35Lqx4 {
-        let machine = machine.as_str();
-        preview.warnings.push(format!(
-            "the VM generation ID cannot change on machine type `{machine}`, so the guest will not \
-             notice the revert; this damages the replication of an Active Directory domain controller"
-        ));
-    }
+    preview.warnings.extend(unnoticed_revert(vm));
     Some(preview)
+}
+
+/// A warning if the VM's revert in progress resumes a guest that cannot notice it.
+pub(crate) fn unnoticed_revert(vm: &VmRecord) -> Option<String> {
+    let work = vm.snapshots.work.as_ref()?;
+    let machine = vm.snapshots.named(&work.name)?.platform.machine;
+    let resumes = work.act == SnapshotAct::Revert && work.state.is_some();
+    (resumes && machine < MachineType::Q35Lqx4).then(|| {
+        format!(
+            "the VM generation ID cannot change on machine type `{}`, so the guest will not notice \
+             the revert; this damages the replication of an Active Directory domain controller, \
+             which can safely be reverted only without its memory",
+            machine.as_str()
+        )
+    })
 }
 
 /// The changes from `old` to `new`, in words. Empty only if both have the same hardware.

@@ -44,7 +44,8 @@ pub(super) fn for_revert(
     asked: SnapshotRevert,
 ) -> Result<Option<Box<VmRecord>>, Refused> {
     let (state, base) = (&*step.state, baseline(step.state, vm, snapshot));
-    let is_wanted = asked.hardware || asked.security_groups || snapshot.machine.is_some();
+    let is_wanted =
+        asked.hardware == Some(true) || asked.security_groups || snapshot.machine.is_some();
     let planned = match snapshot.settings.as_deref().filter(|_| is_wanted) {
         Some(settings) => with_settings(step, &base, settings, asked.security_groups)?,
         None => with_disks(state, &base, snapshot)?,

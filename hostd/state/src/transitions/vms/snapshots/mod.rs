@@ -152,6 +152,7 @@ pub(crate) fn request(
     let state = match act {
         SnapshotAct::Take if memory => Some(vm.generation),
         SnapshotAct::Take => vm.on_disk,
+        SnapshotAct::Revert if restore.is_some_and(|it| it.discard_memory) => None,
         // One that was never given, so that it is nobody's.
         SnapshotAct::Revert if vm.snapshots.named(name).is_some_and(of_memory) => {
             Some(vm.generation + 1)

@@ -1,0 +1,277 @@
+//! What commands take from VMs and volumes, found by comparing the state before and after them.
+//!
+//! Dry runs show these effects, and the [`guard`] refuses those that a request has not asked for.
+
+use api::costs::{Effect, EffectKind};
+use api::failover::OnHostLoss;
+use api::vms::VmPhase;
+use api::volumes::VolumePhase;
+use uuid::Uuid;
+
+use super::{Command, scope};
+use crate::jobs::backups::BackupChange;
+use crate::records::vms::changes::VmChange;
+use crate::records::vms::snapshots::{SnapshotAct, written};
+use crate::records::volumes::moves::MoveStage;
+use crate::records::{Meta, Reason, Refused, State, VmRecord, refused};
+use crate::rules::vms::failover::takes_lease;
+use crate::transitions::edits::Edit;
+use crate::transitions::projects::ProjectChange;
+use crate::transitions::vms::snapshots::differences;
+use crate::transitions::{Step, vms};
+
+impl Command {
+    /// Whether the command can have an effect that needs consent. The others skip the trial.
+    pub fn may_need_consent(&self) -> bool {
+        match self {
+            Self::VmUpdate { update, .. } => {
+                update.disks.is_some()
+                    || update.folders.is_some()
+                    || update.passthrough.is_some()
+                    || update.tags.is_some()
+                    || update.machine.is_some()
+            }
+            Self::VmPlug { change, .. } => {
+                matches!(change, VmChange::AddDisk(_) | VmChange::AddPci(_))
+            }
+            Self::VmSnapshot { act, .. } => *act == SnapshotAct::Revert,
+            Self::Edit { change } => {
+                matches!(**change, Edit::VmApply(_) | Edit::SnapshotRevert { .. })
+            }
+            Self::Backup { change } => matches!(**change, BackupChange::ScheduleUpdate { .. }),
+            Self::Project { change } => matches!(change, ProjectChange::Move { .. }),
+            Self::VolumeMove { .. } => true,
+            _ => false,
+        }
+    }
+}
+
+impl State {
+    /// The joint effects of some commands, and the result of each. Runs on a copy of the state.
+    pub fn cost(&self, commands: &[(Meta, Command)]) -> (Vec<Effect>, Vec<Result<(), Refused>>) {
+        let mut after = self.clone();
+        let results = commands.iter().map(|(meta, command)| {
+            after.understood(meta, command)?;
+            let revision = after.revision() + 1;
+            rehearse(&mut Step::begin(&mut after, revision, meta), meta, command)
+        });
+        let results = results.collect();
+        (effects(self, &after, self.revision() + 1), results)
+    }
+}
+
+/// Refuses a command that has an effect that needs consent.
+pub(super) fn guard(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), Refused> {
+    let after = step.trial(|step| rehearse(step, meta, command))?;
+    let found = effects(step.state, &after, step.revision).into_iter();
+    match &Vec::from_iter(found.filter(|it| it.needs_consent).map(|it| it.message))[..] {
+        [] => Ok(()),
+        all => Err(Reason::RiskNotAccepted.refusal(step.state, refused::listed(all))),
+    }
+}
+
+/// Carries out a command, and the moves and reconfigurations that it begins.
+fn rehearse(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), Refused> {
+    scope::scoped(step, meta, command, |step| {
+        let outcome = step.carry_out(command)?;
+        if let Command::Edit { change } = command
+            && let Edit::VmApply(request) = &**change
+            && outcome.task.is_some()
+        {
+            vms::apply::complete(step, request.vm)?;
+        }
+        Ok(outcome)
+    })?;
+    if let Command::VolumeMove { volume, .. } = command
+        && let Some(mut volume) = step.state.volume(*volume).cloned()
+        && let Some(moving) = volume
+            .moving
+            .as_ref()
+            .filter(|it| it.stage == MoveStage::Copying)
+    {
+        volume.pool = moving.to;
+        step.put_volume(volume);
+    }
+    Ok(())
+}
+
+/// The effects of the commands from revision `since` on.
+fn effects(before: &State, after: &State, since: u64) -> Vec<Effect> {
+    let mut found = Found {
+        before,
+        after,
+        all: Vec::new(),
+    };
+    let has_new_schedules = before.backups.schedules != after.backups.schedules;
+    let is_written = |id| after.volume(id).is_some_and(|it| it.revision >= since);
+    for new in after.vms() {
+        if (has_new_schedules || new.revision >= since || new.volumes().any(is_written))
+            && let Some(old) = before.vm(new.id)
+        {
+            found.vm(old, new);
+        }
+    }
+    for new in after
+        .volumes()
+        .filter(|it| it.phase == VolumePhase::Deleting)
+    {
+        if before
+            .volume(new.id)
+            .is_some_and(|old| old.phase != new.phase)
+        {
+            found.deleted(new.id.0, format!("volume `{}` ({})", new.name, new.size));
+        }
+    }
+    found.all
+}
+
+struct Found<'a> {
+    before: &'a State,
+    after: &'a State,
+    all: Vec<Effect>,
+}
+
+impl Found<'_> {
+    fn add(&mut self, kind: EffectKind, object: Uuid, message: String, needs_consent: bool) {
+        self.all.push(Effect {
+            kind,
+            object,
+            message,
+            needs_consent,
+        });
+    }
+
+    fn deleted(&mut self, object: Uuid, what: String) {
+        self.add(
+            EffectKind::Deletes,
+            object,
+            format!("{what} would be deleted"),
+            false,
+        );
+    }
+
+    fn vm(&mut self, old: &VmRecord, new: &VmRecord) {
+        self.data(old, new);
+        if new.phase == VmPhase::Deleting {
+            return;
+        }
+        if new.phase == VmPhase::Stopping && old.phase != new.phase {
+            let restarts = new.restart_after_stop || new.snapshots.work.is_some();
+            let verb = if restarts { "restarted" } else { "stopped" };
+            let message = format!("VM `{}` would be {verb}", new.name);
+            self.add(EffectKind::Stops, new.id.0, message, false);
+        }
+        self.failover(old, new);
+        self.backups(old, new);
+        self.exposure(old, new);
+        self.dangers(old, new);
+    }
+
+    fn data(&mut self, old: &VmRecord, new: &VmRecord) {
+        let (id, name) = (new.id.0, &new.name);
+        let is_removed = new.phase == VmPhase::Deleting && old.phase != new.phase;
+        if is_removed {
+            self.deleted(id, format!("VM `{name}`"));
+            if old.tpm {
+                self.deleted(id, format!("the TPM state of VM `{name}`"));
+            }
+            let volumes = written(new).filter(|_| new.snapshots.discard);
+            for volume in volumes.filter_map(|it| self.after.volume(it)) {
+                self.deleted(
+                    volume.id.0,
+                    format!("volume `{}` ({})", volume.name, volume.size),
+                );
+            }
+        }
+        for snapshot in old
+            .snapshots
+            .taken
+            .iter()
+            .filter(|it| !it.hidden && !it.dropped)
+        {
+            let now = new.snapshots.named(&snapshot.name);
+            if is_removed || now.is_none_or(|it| it.dropped || it.deleting != snapshot.deleting) {
+                self.deleted(id, format!("snapshot `{}` of VM `{name}`", snapshot.name));
+            }
+        }
+        if old.on_disk.is_some() && new.on_disk.is_none() {
+            self.deleted(id, format!("the saved memory of VM `{name}`"));
+        }
+        if let (None, Some(work)) = (&old.snapshots.work, &new.snapshots.work)
+            && work.act == SnapshotAct::Revert
+        {
+            self.deleted(id, format!("the present state of VM `{name}`"));
+        }
+    }
+
+    fn failover(&mut self, old: &VmRecord, new: &VmRecord) {
+        // Clients create a VM without disks, and then add its first one.
+        let is_in_use = old.is_up() || !old.disks.is_empty();
+        if is_in_use && takes_lease(self.before, old) && !takes_lease(self.after, new) {
+            let is_asked = new.on_host_loss != OnHostLoss::Restart;
+            let cause = self.after.roams(new).err().filter(|_| !is_asked);
+            let cause = cause.map_or_else(String::new, |it| format!(": {}", it.message));
+            let message = format!("VM `{}` would no longer fail over{cause}", new.name);
+            self.add(EffectKind::Unprotects, new.id.0, message, !is_asked);
+        }
+    }
+
+    fn backups(&mut self, old: &VmRecord, new: &VmRecord) {
+        let former = Vec::from_iter(self.before.active_schedules_of(old));
+        if !former.is_empty() && self.after.active_schedules_of(new).next().is_none() {
+            // Pausing or deleting a schedule asks for this effect.
+            let is_active = |id| {
+                self.after
+                    .backup_schedule(id)
+                    .is_some_and(|it| !it.spec.paused)
+            };
+            let is_unasked = former.iter().any(|it| is_active(it.id));
+            let message = format!("no schedule would back up VM `{}`", new.name);
+            self.add(EffectKind::Unprotects, new.id.0, message, is_unasked);
+        }
+    }
+
+    fn exposure(&mut self, old: &VmRecord, new: &VmRecord) {
+        let (id, name) = (new.id.0, &new.name);
+        for nic in new.nics.iter().filter(|it| it.security.groups.is_empty()) {
+            let former = old.nics.iter().find(|it| it.mac == nic.mac);
+            if former.is_some_and(|it| !it.security.groups.is_empty()) {
+                let message = format!("NIC {} of VM `{name}` would accept all traffic", nic.mac);
+                self.add(EffectKind::Exposes, id, message, false);
+            }
+        }
+        if self.before.is_wholly_encrypted(old) {
+            let plain = written(new).filter(|it| !self.after.is_encrypted(*it));
+            for volume in Vec::from_iter(plain.filter_map(|it| self.after.volume(it))) {
+                let message = format!(
+                    "encrypted VM `{name}` would get the unencrypted disk `{}`",
+                    volume.name
+                );
+                self.add(EffectKind::Exposes, id, message, true);
+            }
+        }
+    }
+
+    fn dangers(&mut self, old: &VmRecord, new: &VmRecord) {
+        let next_machine = |vm: &VmRecord| vm.next_machine.unwrap_or(vm.machine_type());
+        let has_sealed = old.tpm && new.tpm && old.generation > 0;
+        if has_sealed && next_machine(new) > next_machine(old) {
+            let message = format!(
+                "the TPM of VM `{}` would measure other firmware, so BitLocker would ask for its \
+                 recovery key",
+                new.name
+            );
+            self.add(EffectKind::Endangers, new.id.0, message, true);
+        }
+        if old.snapshots.work.is_none()
+            && let Some(message) = differences::unnoticed_revert(new)
+        {
+            self.add(
+                EffectKind::Endangers,
+                new.id.0,
+                message,
+                new.os.knows_hyperv(),
+            );
+        }
+    }
+}
