@@ -118,7 +118,9 @@ if [ -n "$only" ]; then
     exit
 fi
 LC_ALL=C sort -u -o "$work/files" "$work/files"
-pack debian -C "$cache/sources" --verbatim-files-from --files-from "$work/files"
+# seabios.rs has our changes to SeaBIOS.
+pack debian -C "$repository/image/src/base" seabios.rs \
+    -C "$cache/sources" --verbatim-files-from --files-from "$work/files"
 
 [ -n "$buildroot" ] || exit 0
 # Variables from our make command line would override those of every package.

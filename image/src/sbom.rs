@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::base::buildroot::PACKAGE_PREFIX;
-use crate::base::{BaseSystem, PackageRecord};
+use crate::base::{BaseSystem, PackageRecord, seabios};
 use crate::paths::Paths;
 use crate::tool::{run, tool};
 use crate::{addons, digest};
@@ -80,6 +80,9 @@ fn package(origin: &str, record: &PackageRecord) -> Value {
     let mut entry = component(origin, name, &record.version, "");
     if !record.sha256.is_empty() {
         entry["hashes"] = hashes(&record.sha256);
+    }
+    if name == "seabios" {
+        entry["pedigree"] = json!({"notes": seabios::NOTICE});
     }
     entry
 }

@@ -425,6 +425,8 @@ pub(crate) fn test_environment(kernel: &GuestKernel) -> Result<BTreeMap<String, 
         }
         Err(why) => eprintln!("no firmware with the PVSCSI driver: {why:#}"),
     }
+    let bios = image::base::seabios::prepare(&Paths::new(&repository()))?;
+    offer("LQX_TEST_BIOS", bios.display().to_string());
     offer("LQX_TEST_FIRMWARE_VARIABLES", FIRMWARE_VARIABLES.to_owned());
     let secure = FIRMWARE_VARIABLES.replace(".fd", ".ms.fd");
     offer("LQX_TEST_FIRMWARE_SECURE_VARIABLES", secure);

@@ -11,7 +11,7 @@ use vmm::crypt::CryptFile;
 
 use crate::plan::PlannedBoot;
 
-/// The files of Debian's `seabios` package in the host image.
+/// SeaBIOS in the host image. Resumed guests also get this ROM, so its layout must never change.
 const BIOS: &str = "/usr/share/seabios/bios-256k.bin";
 const VGA_BIOS: &str = "/usr/share/seabios/vgabios-stdvga.bin";
 

@@ -57,6 +57,7 @@ pub(super) fn add_uefi_files(
     tree: &mut Tree,
     root: &Path,
     pvscsi: &PvscsiFirmware,
+    bios: &Path,
 ) -> Result<(PathBuf, PathBuf)> {
     let boot = root.join("usr/lib/systemd/boot/efi");
     let (stub, boot_loader) = (
@@ -68,7 +69,7 @@ pub(super) fn add_uefi_files(
         0o644,
         &boot_loader,
     )?;
-    super::guest_firmware::add(tree, root, pvscsi)?;
+    super::guest_firmware::add(tree, root, pvscsi, bios)?;
     Ok((stub, boot_loader))
 }
 
@@ -82,7 +83,8 @@ pub fn prepare(paths: &Paths, needs: &Needs) -> Result<BaseSystem> {
 
     let mut tree = Tree::default();
     let pvscsi = ovmf_pvscsi::prepare(paths)?;
-    let (stub, boot_loader) = add_uefi_files(&mut tree, root, &pvscsi)?;
+    let bios = super::seabios::prepare(paths)?;
+    let (stub, boot_loader) = add_uefi_files(&mut tree, root, &pvscsi, &bios)?;
     for program in needs.programs.keys() {
         let from = fs::canonicalize(root.join(program))
             .with_context(|| format!("no package in debian.lock provides /{program}"))?;
@@ -120,6 +122,7 @@ pub fn prepare(paths: &Paths, needs: &Needs) -> Result<BaseSystem> {
             .value("host", host.digest)
             .file("pvscsi", &pvscsi.code)?
             .file("lqx4", &pvscsi.lqx4)?
+            .file("bios", &bios)?
             .value("uncompressed", common.join(" "))
             .finish(),
     })

@@ -8,15 +8,15 @@ use boot_trust::variables::{Store, enroll_2023};
 use x509_parser::pem::parse_x509_pem;
 
 use super::ovmf_pvscsi::PvscsiFirmware;
+use super::seabios;
 use crate::tree::Tree;
 
 /// Debian's OVMF.
 pub(super) const CODE: &str = "usr/share/OVMF/OVMF_CODE_4M.fd";
 /// Files that are copied unchanged.
-const FILES: [&str; 4] = [
+const FILES: [&str; 3] = [
     CODE,
     "usr/share/OVMF/OVMF_VARS_4M.fd",
-    "usr/share/seabios/bios-256k.bin",
     "usr/share/seabios/vgabios-stdvga.bin",
 ];
 /// Debian's template has only Microsoft's 2011 certificates.
@@ -30,7 +30,13 @@ const CERTIFICATES: [&str; 4] = [
 ];
 
 /// Adds the firmware from the packages unpacked in `root`.
-pub(super) fn add(tree: &mut Tree, root: &Path, pvscsi: &PvscsiFirmware) -> Result<()> {
+pub(super) fn add(
+    tree: &mut Tree,
+    root: &Path,
+    pvscsi: &PvscsiFirmware,
+    bios: &Path,
+) -> Result<()> {
+    tree.file(seabios::FILE, 0o644, bios)?;
     tree.file("usr/share/OVMF/OVMF_CODE_4M.pvscsi.fd", 0o644, &pvscsi.code)?;
     tree.file("usr/share/OVMF/OVMF_CODE_4M.lqx4.fd", 0o644, &pvscsi.lqx4)?;
     tree.file("usr/share/OVMF/License.txt", 0o644, &pvscsi.licence)?;

@@ -13,6 +13,7 @@ pub mod mirror;
 pub mod needs;
 pub mod ovmf_pvscsi;
 pub mod packages;
+pub mod seabios;
 pub mod source;
 pub mod update;
 

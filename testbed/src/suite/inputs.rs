@@ -135,6 +135,7 @@ impl Inputs {
         if matches!(test.stage, Stage::Kvm | Stage::Intel) {
             parts.extend([self.of_images("vmlinu")?, self.of_images("guest/")?]);
             files.extend(modules::reachable(&library, &library, "bin/kvm-runner")?);
+            files.extend(self.sources_in("image/src/base/seabios.rs", &[]));
         }
         match test.stage {
             Stage::Unit | Stage::Kvm | Stage::Intel => {

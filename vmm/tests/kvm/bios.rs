@@ -10,6 +10,8 @@ use vmm::config::{BootDevice, CdromConfig, DiskBus, DiskConfig};
 use crate::guest::rfb::Viewer;
 use crate::guest::{Guest, Spec, again, file, kvm, opened};
 
+pub(crate) const DEBIAN_BIOS: &str = "/usr/share/seabios/bios-256k.bin";
+const VGA_BIOS: &str = "/usr/share/seabios/vgabios-stdvga.bin";
 /// The colour in which the guest fills the first character cell.
 const LIGHT_RED: u32 = 0xff_5555;
 const ESCAPE: u32 = 0xff1b;
@@ -96,11 +98,16 @@ pub(crate) fn disk(id: &str, bus: DiskBus, volume: &File) -> DiskConfig {
     }
 }
 
-/// A BIOS machine with these disks.
+/// A machine with these disks and the image's BIOS. Outside `kvm-runner` it has Debian's.
 pub(crate) fn machine(disks: Vec<DiskConfig>) -> Spec {
-    let open = |name| File::open(format!("/usr/share/seabios/{name}")).expect("package seabios");
+    let shipped = std::env::var("LQX_TEST_BIOS");
+    machine_with(shipped.as_deref().unwrap_or(DEBIAN_BIOS), disks)
+}
+
+pub(crate) fn machine_with(bios: &str, disks: Vec<DiskConfig>) -> Spec {
+    let open = |path: &str| File::open(path).expect(path);
     Spec {
-        bios: Some((open("bios-256k.bin"), open("vgabios-stdvga.bin"))),
+        bios: Some((open(bios), open(VGA_BIOS))),
         memory_mib: 32,
         disks,
         ..Spec::program(&[])

@@ -6,6 +6,7 @@ mod guest;
 mod agent;
 mod balloon;
 mod bios;
+mod bios_memory;
 mod boot;
 mod cdrom;
 mod compat;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use self::packages::Packages;
 use super::needs::Needs;
 use super::packages::PackageSet;
-use super::{BaseSystem, debian, ovmf_pvscsi};
+use super::{BaseSystem, debian, ovmf_pvscsi, seabios};
 use crate::digest::{self, Inputs};
 use crate::modules::Modules;
 use crate::paths::Paths;
@@ -50,7 +50,8 @@ pub fn prepare(paths: &Paths, output: &Path, needs: &Needs) -> Result<BaseSystem
     let pinned = PackageSet::HOST.unpack(paths)?;
     let mut tree = Tree::default();
     let pvscsi = ovmf_pvscsi::prepare(paths)?;
-    let (stub, boot_loader) = debian::add_uefi_files(&mut tree, &pinned.root, &pvscsi)?;
+    let bios = seabios::prepare(paths)?;
+    let (stub, boot_loader) = debian::add_uefi_files(&mut tree, &pinned.root, &pvscsi, &bios)?;
     for program in needs.programs.keys() {
         let file = match PINNED_PROGRAMS.contains(&program.as_str()) {
             true => pinned.root.join(program),
