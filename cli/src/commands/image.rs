@@ -184,7 +184,7 @@ pub(super) fn disk_size(image: &Image) -> Mib {
         .div_ceil(1 << 20))
 }
 
-/// Resolves an image name or ID, or else a local file, which is uploaded unless it already was.
+/// Resolves a local file, which is uploaded unless it already was, or else an image name or ID.
 /// A file on an NFS export is copied by a host.
 pub(super) async fn find_or_upload(
     client: &Client,
@@ -196,21 +196,29 @@ pub(super) async fn find_or_upload(
         return pull::from_nfs(client, text, kind, host).await;
     }
     let file = Path::new(text);
-    if let Ok(reference) = text.parse::<Ref>()
-        && let Some(image) = find(client, &reference).await?
-        && (image.phase == ImagePhase::Ready || !file.is_file())
-    {
-        if modified_at(file).is_some_and(|at| at > u128::from(image.created_at.0)) {
-            note(&format!(
-                "warning: using the existing image `{text}`, although the local file of that name \
-                 is newer; to use the file, delete the image or rename the file"
-            ));
-        }
-        return Ok(image);
-    }
     if !file.is_file() {
+        if let Ok(reference) = text.parse::<Ref>()
+            && let Some(image) = find(client, &reference).await?
+        {
+            return Ok(image);
+        }
         return Err(Failure::Ended(format!(
             "`{text}` is neither an uploaded image (`lqx image list`) nor a local file"
+        )));
+    }
+    let name = detect::name_of(file)?;
+    let existing = find(client, &Ref::Name(name.clone())).await?;
+    if let Some(image) = existing.filter(|image| image.phase == ImagePhase::Ready) {
+        // The image's format applies, because detection can refuse a file that `--format` allowed.
+        let source = source_of(file, image.kind, image.format)?;
+        if sha256(&source, file, &name).await? == image.sha256 {
+            return Ok(image);
+        }
+        return Err(Failure::Ended(format!(
+            "image `{name}` already exists and differs from the file `{text}`; to use the file, \
+             delete the image, or upload the file with `lqx image upload --name NAME` and give \
+             that name; to use the image, give its ID, {}",
+            image.id
         )));
     }
     let upload = Upload {
@@ -218,33 +226,13 @@ pub(super) async fn find_or_upload(
         // An extension that agrees with the kind also determines the format.
         kind: (detect::kind_of(file) != Some(kind)).then_some(kind),
         format: None,
-        name: None,
+        name: Some(name),
         host: host.cloned(),
     };
     let (request, source) = upload.inspect().await?;
-    let name = &request.name;
-    let existing = find(client, &Ref::Name(name.clone())).await?;
-    match existing.filter(|image| image.phase == ImagePhase::Ready) {
-        Some(image) if image.sha256 != request.sha256 => {
-            return Err(Failure::Ended(format!(
-                "image `{name}` already exists with different contents; \
-                 upload the file with `lqx image upload --name NAME`"
-            )));
-        }
-        Some(image) => return Ok(image),
-        None => {}
-    }
     let image = resume::upload(client, &request, &source).await?;
     note(&uploaded(&image));
     Ok(image)
-}
-
-/// When a regular file was last written, in milliseconds since 1970.
-fn modified_at(file: &Path) -> Option<u128> {
-    let metadata = file.metadata().ok().filter(|it| it.is_file())?;
-    let modified = metadata.modified().ok()?;
-    let since = modified.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(since.as_millis())
 }
 
 async fn find(client: &Client, image: &Ref) -> Result<Option<Image>, Failure> {
@@ -260,7 +248,7 @@ impl Upload {
         let unreadable = || Failure::reading(&self.file);
         let name = self.name.clone();
         let name = name.map_or_else(|| detect::name_of(&self.file), Ok)?;
-        let mut source = Source::file(&self.file)?;
+        let source = Source::file(&self.file)?;
         let mut buffer = vec![0; 1 << 20];
         let length = source.open(0).await?.read(&mut buffer).await;
         let header = &buffer[..length.map_err(unreadable())?];
@@ -272,29 +260,36 @@ impl Upload {
         if declared != Some(ImageFormat::Raw) {
             check_folder(&self.file).map_err(|error| Failure::Ended(error.to_string()))?;
         }
-        if kind == Kind::Ova || format != ImageFormat::Raw {
-            source = Source::with_references(&self.file)?;
-        }
-        let (size_bytes, mut reader) = (source.len(), source.open(0).await?);
-        let mut length = reader.read(&mut buffer).await.map_err(unreadable())?;
-        let bar = bytes_bar(size_bytes, &format!("checksumming {name}"));
-        let mut hash = Sha256::new();
-        while length > 0 {
-            hash.update(&buffer[..length]);
-            bar.inc(length as u64);
-            length = reader.read(&mut buffer).await.map_err(unreadable())?;
-        }
-        bar.finish_and_clear();
+        let source = source_of(&self.file, kind.into(), format)?;
         let request = ImageCreate {
+            sha256: sha256(&source, &self.file, &name).await?,
             name,
             kind: kind.into(),
             format,
-            size_bytes,
-            sha256: format!("{:x}", hash.finalize()),
+            size_bytes: source.len(),
             host: self.host.clone(),
         };
         Ok((request, source))
     }
+}
+
+fn source_of(file: &Path, kind: ImageKind, format: ImageFormat) -> Result<Source, Failure> {
+    match kind == ImageKind::Ova || format != ImageFormat::Raw {
+        true => Source::with_references(file),
+        false => Source::file(file),
+    }
+}
+
+async fn sha256(source: &Source, file: &Path, name: &Name) -> Result<String, Failure> {
+    let (mut reader, mut buffer) = (source.open(0).await?, vec![0; 1 << 20]);
+    let bar = bytes_bar(source.len(), &format!("checksumming {name}"));
+    let mut hash = Sha256::new();
+    while let length @ 1.. = (reader.read(&mut buffer).await).map_err(Failure::reading(file))? {
+        hash.update(&buffer[..length]);
+        bar.inc(length as u64);
+    }
+    bar.finish_and_clear();
+    Ok(format!("{:x}", hash.finalize()))
 }
 
 fn uploaded(image: &Image) -> String {

@@ -154,9 +154,9 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
 
     // A second export often has the name of the first.
     let repeat = "vm import linux.ova next --network lan --memory 64M --dry-run";
-    assert!(!lab.ok(repeat).contains("is newer"));
+    lab.ok(repeat);
     fs::write(lab.file("linux.ova"), ova(DESCRIPTION, [b"c", b"d"])).unwrap();
-    lab.prints(0, repeat, "the local file of that name is newer");
+    lab.prints(1, repeat, "differs from the file");
 }
 
 #[test]

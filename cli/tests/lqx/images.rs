@@ -211,3 +211,30 @@ fn a_cloud_image_is_a_disk_and_a_content_encoding_is_named() {
     answer(&requests, "GET /cloudimg.img", head, b"\x1f\x8b\x08");
     assert!(lqx.exits(1).contains("without `Content-Encoding`"));
 }
+
+#[test]
+fn an_earlier_upload_never_stands_in_for_a_different_file() {
+    let lab = Lab::start(1);
+    for (option, name, kind) in [
+        ("--image", "disk.raw", "disk"),
+        ("--cdrom", "cd.iso", "iso"),
+    ] {
+        // Only an explicit format makes this a raw disk.
+        let mut content = b"QFI\xfb".repeat(1 << 10);
+        fs::write(lab.file(name), &content).unwrap();
+        let image = lab.json(&format!("image upload {name} --kind {kind} --format raw"));
+        let id = image["id"].as_str().unwrap();
+        let create = |vm: &str, source: &str| format!("vm create {vm}-{name} {option} {source}");
+        lab.ok(&create("same", name));
+
+        content[100] ^= 1;
+        fs::write(lab.file(name), &content).unwrap();
+        let file = File::open(lab.file(name)).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+        lab.prints(1, &create("changed", name), id);
+        lab.prints(1, &create("changed", &format!("./{name}")), id);
+        lab.ok(&create("by-id", id));
+        fs::remove_file(lab.file(name)).unwrap();
+        lab.ok(&create("by-name", name));
+    }
+}

@@ -137,8 +137,9 @@ fn a_failed_create_leaves_nothing_and_delete_removes_only_writable_disks() {
     lab.prints(
         1,
         "vm create a --image ./debian.qcow2",
-        "different contents",
+        "differs from the file",
     );
+    fs::remove_file(lab.file("debian.qcow2")).unwrap();
 
     lab.ok("volume create tools --from-image debian.qcow2");
     lab.ok("vm create a --disk-size 4M --boot-order disk0");
