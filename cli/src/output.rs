@@ -138,6 +138,16 @@ pub(crate) fn note(text: &str) {
     eprintln!("{}", escaped(text, LAYOUT));
 }
 
+/// Applies `--limit` to a list whose newest item is first, and reports it if that omits any.
+pub(crate) fn keep_newest<T>(items: &mut Vec<T>, limit: usize) {
+    if items.len() > limit {
+        items.truncate(limit);
+        note(&format!(
+            "warning: the list is cut after the newest {limit}; raise --limit to see more"
+        ));
+    }
+}
+
 pub(crate) fn joined(values: impl IntoIterator<Item = impl Display>) -> String {
     let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
     values.join(", ")

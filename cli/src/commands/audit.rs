@@ -7,7 +7,7 @@ use api::users::AuditRecord;
 use clap::Args;
 
 use crate::failure::Failure;
-use crate::output::{Output, time};
+use crate::output::{Output, keep_newest, time};
 
 /// The most records that the API returns at once.
 const PAGE: u64 = 1000;
@@ -59,7 +59,7 @@ pub(super) async fn run(client: &Client, audit: &Audit, output: Output) -> Resul
         page.retain(|record| seen.insert(record.id));
         let more = full && !page.is_empty();
         records.extend(page.into_iter().filter(|record| audit.matches(record)));
-        if !more || records.len() >= audit.limit {
+        if !more || records.len() > audit.limit {
             break;
         }
         page = client
@@ -67,7 +67,7 @@ pub(super) async fn run(client: &Client, audit: &Audit, output: Output) -> Resul
             .await?
             .items;
     }
-    records.truncate(audit.limit);
+    keep_newest(&mut records, audit.limit);
     let headers = ["time", "user", "from", "action", "object", "host", "result"];
     output.list(&records, &headers, |record| {
         let (title, object) = (record.title(), object(record));

@@ -1,6 +1,6 @@
 //! `lqx task` and `lqx events`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use api::ErrorCode;
@@ -14,16 +14,16 @@ use super::vm::migrate;
 use crate::args::seconds;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Format, Output, say, time, word};
+use crate::output::{Details, Format, Output, keep_newest, say, time, word};
 use crate::waiting;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List tasks, newest first
     List {
-        /// Maximum number of tasks, up to 1000 [default: 100]
-        #[arg(long, value_name = "N")]
-        limit: Option<u64>,
+        /// Maximum number of tasks
+        #[arg(long, default_value = "100", value_name = "N")]
+        limit: usize,
         /// List all children of this task
         #[arg(long, value_name = "TASK", conflicts_with = "limit")]
         parent: Option<TaskId>,
@@ -63,7 +63,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::List { limit, parent } => {
             let tasks = match parent {
                 Some(parent) => children(client, parent).await?,
-                None => client.task_list(limit).await?.items,
+                None => newest(client, limit).await?,
             };
             let names = Names::load(client, output, kinds_of(&tasks)).await?;
             let headers = [
@@ -149,21 +149,27 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 
 /// The children of a task, newest first. The client cannot send a filter, so this reads every page.
 async fn children(client: &Client, parent: TaskId) -> Result<Vec<Task>, Failure> {
-    let mut tasks = BTreeMap::<TaskId, Task>::new();
-    let mut page = client.task_list(Some(LIMIT_MAX)).await?.items;
-    loop {
-        let (known, is_last) = (tasks.len(), (page.len() as u64) < LIMIT_MAX);
-        tasks.extend(page.into_iter().map(|task| (task.id, task)));
-        if is_last || tasks.len() == known {
-            let all = tasks.into_values().rev();
-            return Ok(all.filter(|task| task.parent == Some(parent)).collect());
+    let mut tasks = newest(client, usize::MAX).await?;
+    tasks.retain(|task| task.parent == Some(parent));
+    Ok(tasks)
+}
+
+async fn newest(client: &Client, limit: usize) -> Result<Vec<Task>, Failure> {
+    // One more task shows whether the limit cuts the list.
+    let size = (limit as u64).saturating_add(1).min(LIMIT_MAX);
+    let (mut tasks, mut seen) = (Vec::<Task>::new(), BTreeSet::new());
+    for number in 0.. {
+        let query = [("limit", size), ("offset", number * size)];
+        let page = client.call(&endpoints::task_list, &[], &query, &()).await?;
+        let is_last = (page.items.len() as u64) < size;
+        // New tasks shift the pages, so a task can appear twice.
+        tasks.extend(page.items.into_iter().filter(|task| seen.insert(task.id)));
+        if is_last || tasks.len() > limit {
+            break;
         }
-        let query = [("limit", LIMIT_MAX), ("offset", tasks.len() as u64)];
-        page = client
-            .call(&endpoints::task_list, &[], &query, &())
-            .await?
-            .items;
     }
+    keep_newest(&mut tasks, limit);
+    Ok(tasks)
 }
 
 fn title(task: &Task) -> String {

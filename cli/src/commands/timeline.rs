@@ -7,7 +7,7 @@ use api::units::Millis;
 use clap::{Args, ValueEnum};
 
 use crate::failure::Failure;
-use crate::output::{Output, time};
+use crate::output::{Output, keep_newest, time};
 
 /// The most entries that the API returns at once.
 const PAGE: u64 = 1000;
@@ -76,12 +76,12 @@ pub(super) async fn run(
         // New entries shift the pages, so an entry can appear twice.
         let unseen = page.items.iter().filter(|it| !oldest_page.contains(it));
         entries.extend(unseen.filter(|it| options.matches(it)).cloned());
-        if (page.items.len() as u64) < PAGE || entries.len() >= options.limit {
+        if (page.items.len() as u64) < PAGE || entries.len() > options.limit {
             break;
         }
         oldest_page = page.items;
     }
-    entries.truncate(options.limit);
+    keep_newest(&mut entries, options.limit);
     let headers = [
         "time", "severity", "what", "object", "host", "user", "details",
     ];

@@ -85,3 +85,22 @@ fn vms_are_found_changed_in_bulk_and_remembered_after_their_deletion() {
     lab.ok("alerts email delete");
     lab.prints(1, "alerts email test", "no mail server");
 }
+
+#[test]
+fn a_list_that_was_cut_says_so_on_standard_error() {
+    let lab = Lab::start(1);
+    for name in ["a", "b"] {
+        lab.ok(&format!("volume create {name} --size 1M"));
+    }
+    for list in [
+        "audit --action volume_create",
+        "timeline --category action --search volume",
+        "task list",
+    ] {
+        let mut cut = lab.spawn(&format!("{list} --limit 1 -o csv"));
+        assert!(cut.exits(0).contains("--limit"), "{list}");
+        assert_eq!(cut.standard_output().lines().count(), 2);
+        assert_eq!(lab.json(list).as_array().unwrap().len(), 2);
+        assert!(!lab.ok(&format!("{list} --limit 2")).contains("--limit"));
+    }
+}

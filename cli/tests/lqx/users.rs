@@ -42,12 +42,9 @@ fn a_user_is_created_changes_the_password_and_appears_in_the_audit_log() {
         .map(|record| &record["action"])
         .collect();
     assert_eq!(actions, ["token_delete", "token_create"]);
-    assert_eq!(
-        lab.ok("--appliance dev-1 audit list --limit 3")
-            .lines()
-            .count(),
-        4
-    );
+    let mut newest = lab.spawn("--appliance dev-1 audit list --limit 3");
+    newest.exits(0);
+    assert_eq!(newest.standard_output().lines().count(), 4);
     lab.ok("--appliance dev-1 user rm ops");
     assert_eq!(lab.names("--appliance dev-1 user ls"), ["admin"]);
 }
