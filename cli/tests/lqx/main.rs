@@ -13,6 +13,7 @@ mod compat_cluster;
 mod compat_data;
 mod compat_level_7;
 mod contention;
+mod display;
 mod edits;
 mod encryption;
 mod exports;

@@ -2,13 +2,11 @@
 
 use std::ffi::OsString;
 use std::fs;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::display::{assert_shows_the_screen, log_in, password};
 use crate::lab::{Lab, Lqx};
 use crate::wine_prefix::Wine;
 
@@ -99,18 +97,7 @@ fn uploads_and_downloads(windows: &Windows) {
 
 fn opens_the_display(windows: &Windows) {
     let mut display = windows.spawn("vm display web --once");
-    display.wait_for("\n");
-    let text = display.text();
-    let (_, port) = text.trim().split_once("127.0.0.1::").unwrap();
-    let mut viewer = TcpStream::connect(("127.0.0.1", port.parse().unwrap())).unwrap();
-    (viewer.set_read_timeout(Some(Duration::from_secs(90)))).unwrap();
-    let (mut version, mut security) = ([0; 12], [0; 2]);
-    viewer.read_exact(&mut version).unwrap();
-    assert_eq!(&version, b"RFB 003.008\n");
-    viewer.write_all(&version).unwrap();
-    viewer.read_exact(&mut security).unwrap();
-    assert_eq!(security, [1, 1]);
-    drop(viewer);
+    assert_shows_the_screen(log_in(&display, &password(&display)));
     display.exits(0);
     assert!(
         windows

@@ -1,7 +1,10 @@
 //! `lqx vm display` and `lqx vm screenshot`: a VM's display in a VNC viewer on this machine, or in a file.
 
+mod password;
+
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use api::client::{Client, Serial};
 use api::names::Ref;
@@ -10,8 +13,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 #[cfg(unix)]
 use tokio::net::UnixListener;
+use tokio::task::JoinSet;
 
-use crate::failure::Failure;
+use self::password::{Password, skip_handshake};
+use crate::failure::{Failure, Report};
+use crate::output::note;
 
 #[derive(Debug, Args)]
 pub(crate) struct Display {
@@ -20,9 +26,12 @@ pub(crate) struct Display {
     /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value = "0")]
     port: u16,
-    /// Listen on this Unix socket instead
+    /// Listen on this Unix socket instead, without a password
     #[arg(long, value_name = "PATH", conflicts_with = "port")]
     unix: Option<PathBuf>,
+    /// Ask for no password, so that every user of this machine can control the VM
+    #[arg(long)]
+    no_password: bool,
     /// Exit when the first viewer disconnects
     #[arg(long)]
     once: bool,
@@ -38,6 +47,8 @@ pub(crate) struct Screenshot {
 
 /// Bytes taken from a viewer at once; the server takes no longer messages.
 const CHUNK: usize = 16 * 1024;
+/// Includes the time in which a person types the password.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) async fn screenshot(client: &Client, options: Screenshot) -> Result<(), Failure> {
     let picture = client.vm_screenshot(&options.vm).await?;
@@ -58,17 +69,56 @@ pub(super) async fn run(client: &Client, options: Display) -> Result<(), Failure
     let door = Door::open(&options)
         .await
         .map_err(Failure::here("could not listen for viewers"))?;
-    let mut viewers = tokio::task::JoinSet::new();
+    let password = (options.unix.is_none() && !options.no_password).then(Password::random);
+    if let Some(password) = password {
+        note(&format!("one-time password: {}", password.text()));
+    }
+    let (mut handshakes, mut viewers) = (JoinSet::new(), JoinSet::new());
     loop {
-        let viewer = door.viewer().await;
-        let viewer = viewer.map_err(Failure::here("could not accept a VNC connection"))?;
-        let display = client.vm_display(&options.vm).await?;
-        viewers.spawn(carry(viewer, display));
-        if options.once {
-            break;
+        tokio::select! {
+            viewer = door.viewer() => {
+                let viewer = viewer.map_err(Failure::here("could not accept a VNC connection"))?;
+                handshakes.spawn(admit(viewer, password));
+            }
+            Some(Ok(admitted)) = handshakes.join_next() => match admitted {
+                Ok(viewer) => {
+                    let display = client.vm_display(&options.vm).await?;
+                    if options.once {
+                        drop((door, handshakes));
+                        return serve(viewer, display, password).await;
+                    }
+                    viewers.spawn(serve(viewer, display, password));
+                }
+                Err(error) => note(&format!("refused a viewer: {error}")),
+            },
+            Some(Ok(served)) = viewers.join_next() => {
+                if let Err(failure) = served {
+                    note(&Report(&failure).to_string());
+                }
+            }
         }
     }
-    while viewers.join_next().await.is_some() {}
+}
+
+async fn admit(
+    mut viewer: Box<dyn Stream>,
+    password: Option<Password>,
+) -> io::Result<Box<dyn Stream>> {
+    if let Some(password) = password {
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, password.check(&mut viewer)).await??;
+    }
+    Ok(viewer)
+}
+
+async fn serve(
+    viewer: Box<dyn Stream>,
+    mut display: Serial,
+    password: Option<Password>,
+) -> Result<(), Failure> {
+    if password.is_some() {
+        skip_handshake(&mut display).await?;
+    }
+    carry(viewer, display).await;
     Ok(())
 }
 
