@@ -1,4 +1,5 @@
-//! Which appliances were signed in to: address, pinned certificate, token. One file, readable by its owner only.
+//! The address, pinned certificate and token of a command: from the variables that the integrations
+//! use, or else from the saved logins, which are in one file that only its owner can read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +18,7 @@ use crate::output::{joined, note};
 use crate::platform::{self, HOME_VARIABLE};
 
 /// The file.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Config {
     /// The one signed in to last.
@@ -45,11 +46,80 @@ pub(crate) struct Profile<'a>(pub(crate) Option<&'a str>, pub(crate) Option<&'a 
 
 impl Profile<'_> {
     pub(crate) fn client(self) -> Result<Client, Failure> {
-        Config::read(&Config::path()?)?
-            .appliance(self.0)?
-            .1
-            .client()
-            .map(|client| client.with_project(self.1.cloned()))
+        Ok(self.login()?.client()?.with_project(self.1.cloned()))
+    }
+
+    /// The token in `LQX_TOKEN` if that is set, and otherwise the saved login.
+    pub(crate) fn login(self) -> Result<Appliance, Failure> {
+        match (Appliance::from_environment()?, self.0) {
+            (Some(login), None) => Ok(login),
+            (Some(_), Some(name)) => Err(Failure::Usage(format!(
+                "LQX_TOKEN is set, and --appliance or LQX_APPLIANCE selects the saved login \
+                 `{name}`; use only one of them"
+            ))),
+            (None, _) => Ok(self.saved(&Config::read(&Config::path()?)?)?.1.clone()),
+        }
+    }
+
+    /// The saved login and its name, unless the environment asks for another user or address.
+    pub(crate) fn saved(self, config: &Config) -> Result<(&str, &Appliance), Failure> {
+        if has_token_variable() {
+            return Err(Failure::Usage(
+                "this command applies to a saved login; unset LQX_TOKEN first".to_owned(),
+            ));
+        }
+        let (name, login) = config.appliance(self.0)?;
+        match variable("LQX_ADDRESS")? {
+            Some(address) if address != login.address => Err(Failure::Usage(format!(
+                "LQX_ADDRESS is {address}, but the saved login `{name}` is for {}; set LQX_TOKEN, \
+                 log in to {address}, or unset LQX_ADDRESS",
+                login.address
+            ))),
+            _ => Ok((name, login)),
+        }
+    }
+
+    /// Stores the new secret of this profile's token in every saved login that has the old one.
+    pub(crate) fn replace_token(self, secret: &Secret) -> Result<(), Failure> {
+        let old = self.login()?.token;
+        if has_token_variable() {
+            note("set LQX_TOKEN to the new secret");
+        }
+        Config::change_logins(|login| {
+            if login.token == old {
+                login.token = secret.clone();
+            }
+        })
+    }
+}
+
+/// Refuses to log in to one address while `LQX_TOKEN` sends the following commands to another.
+pub(crate) fn check_new_login(address: &str) -> Result<(), Failure> {
+    if !has_token_variable() {
+        return Ok(());
+    }
+    if variable("LQX_ADDRESS")?.as_deref() != Some(address) {
+        return Err(Failure::Usage(format!(
+            "LQX_TOKEN is set, so commands would not use a login to {address}; unset LQX_TOKEN \
+             and LQX_ADDRESS first"
+        )));
+    }
+    note("warning: commands use LQX_TOKEN instead of this login while that variable is set");
+    Ok(())
+}
+
+pub(crate) fn has_token_variable() -> bool {
+    std::env::var_os("LQX_TOKEN").is_some()
+}
+
+/// An empty variable is an error: a secret that a pipeline failed to fill in must not select the
+/// saved login.
+fn variable(name: &str) -> Result<Option<String>, Failure> {
+    match std::env::var_os(name).map(|it| it.to_string_lossy().trim().to_owned()) {
+        Some(value) if value.is_empty() => Err(Failure::Usage(format!(
+            "{name} is empty; give it a value or unset it"
+        ))),
+        value => Ok(value),
     }
 }
 
@@ -108,6 +178,21 @@ impl Config {
         })
     }
 
+    /// Applies `change` to every saved login, and writes the file only if that changed any.
+    pub(crate) fn change_logins(change: impl FnMut(&mut Appliance)) -> Result<(), Failure> {
+        // Without a home folder, there are no saved logins.
+        let Ok(path) = Self::path() else {
+            return Ok(());
+        };
+        let before = Self::read(&path)?;
+        let mut config = before.clone();
+        config.appliances.values_mut().for_each(change);
+        match config == before {
+            true => Ok(()),
+            false => config.write(&path),
+        }
+    }
+
     /// The appliance of that name, else the current one.
     pub(crate) fn appliance(&self, name: Option<&str>) -> Result<(&str, &Appliance), Failure> {
         let name = name.or(self.current.as_deref());
@@ -129,6 +214,30 @@ impl Config {
 }
 
 impl Appliance {
+    /// `None` if `LQX_TOKEN` is not set. The token is never sent to an address from the file.
+    fn from_environment() -> Result<Option<Self>, Failure> {
+        let Some(token) = variable("LQX_TOKEN")? else {
+            return Ok(None);
+        };
+        let missing = |name| Failure::Usage(format!("LQX_TOKEN is set, so {name} must be set too"));
+        let address = variable("LQX_ADDRESS")?.ok_or_else(|| missing("LQX_ADDRESS"))?;
+        let pinned = || {
+            let config = Config::read(&Config::path().map_err(|_| missing("LQX_FINGERPRINT"))?)?;
+            let mut logins = config.appliances.into_values();
+            let login = logins.find(|it| it.address == address);
+            (login.map(|it| it.fingerprint)).ok_or_else(|| missing("LQX_FINGERPRINT"))
+        };
+        let fingerprint = variable("LQX_FINGERPRINT")?.map_or_else(pinned, Ok)?;
+        // The message omits the value, which can be a token in the wrong variable.
+        let fingerprint: Fingerprint = (fingerprint.parse())
+            .map_err(|error| Failure::Usage(format!("invalid LQX_FINGERPRINT: {error}")))?;
+        Ok(Some(Self {
+            address,
+            fingerprint: fingerprint.to_string(),
+            token: Secret(token),
+        }))
+    }
+
     /// A client of it.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let pinned: Fingerprint = fingerprint(&self.fingerprint)?;

@@ -167,6 +167,8 @@ impl Demo {
             .env("LQX_PASSWORD", PASSWORD)
             .env_remove("LQX_OUTPUT")
             .env_remove("LQX_APPLIANCE")
+            .env_remove("LQX_ADDRESS")
+            .env_remove("LQX_TOKEN")
             .stdin(Stdio::null());
         command
     }

@@ -64,6 +64,8 @@ impl Lqx {
             .args(line.split(' ').map(|argument| argument.replace('\t', " ")))
             .env("LQX_CONFIG", &self.config)
             .env("LQX_PASSWORD", &self.password)
+            .env_remove("LQX_ADDRESS")
+            .env_remove("LQX_TOKEN")
             .stdin(Stdio::null());
         command
     }

@@ -76,6 +76,7 @@ Conventions:
   Sizes    binary units: 512M, 1.5G, \"1 GiB\"; a plain number is MiB
   Logins   saved in ~/.config/limiquantix/config.toml, or in $LQX_CONFIG;
            on Windows, in %LOCALAPPDATA%\\limiquantix
+  Tokens   $LQX_TOKEN, with $LQX_ADDRESS and $LQX_FINGERPRINT, is used instead of a saved login
 
 Exit status:
   0 success, 1 refused or failed, 2 usage error, 3 unreachable or wrong certificate, 4 timeout";

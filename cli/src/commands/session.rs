@@ -11,7 +11,7 @@ use api::users::{Secret, SessionCreate, SetupRequest, TokenCreated};
 use clap::Args;
 use serde_json::json;
 
-use crate::config::{Appliance, Config, Profile, fingerprint};
+use crate::config::{Appliance, Config, Profile, check_new_login, fingerprint, has_token_variable};
 use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::terminal::{self, ONE_TIME_CODE, PASSWORD};
@@ -72,6 +72,7 @@ pub(super) struct Login {
 }
 
 pub(super) async fn setup(setup: Setup, output: Output) -> Result<(), Failure> {
+    check_new_login(&setup.to.address)?;
     let pinned = pin(&setup.to).await?;
     let password = Secret(PASSWORD.read_new(setup.who.password_stdin)?);
     let client = Client::https(&setup.to.address, pinned)?;
@@ -97,6 +98,7 @@ pub(super) async fn login(login: Login, output: Output) -> Result<(), Failure> {
         provider,
         browser,
     } = login;
+    check_new_login(&to.address)?;
     let pinned = pin(&to).await?;
     let client = Client::https(&to.address, pinned)?;
     if let Some(provider) = &provider
@@ -264,22 +266,20 @@ fn save(
 
 /// Rotates the cluster's CA and pins the new fingerprint.
 pub(super) async fn rotate_ca(profile: Profile<'_>, output: Output) -> Result<(), Failure> {
-    let path = Config::path()?;
-    let config = Config::read(&path)?;
-    let (name, known) = config.appliance(profile.0)?;
-    let (name, before) = (name.to_owned(), known.fingerprint.clone());
-    let renewed = known.client()?.authority_renew().await?;
+    let login = profile.login()?;
+    let renewed = login.client()?.authority_renew().await?;
     // Other hosts of the cluster may be signed in to under other names.
-    let mut config = Config::read(&path)?;
-    for known in config.appliances.values_mut() {
-        if known.fingerprint == before {
+    Config::change_logins(|known| {
+        if known.fingerprint == login.fingerprint {
             known.fingerprint.clone_from(&renewed.fingerprint);
         }
+    })?;
+    if has_token_variable() {
+        note("set LQX_FINGERPRINT to the new fingerprint");
     }
-    config.write(&path)?;
     let told = format!(
-        "certificate authority of {name} rotated; other clients must log in with the new fingerprint:\n  {}",
-        renewed.fingerprint
+        "certificate authority of {} rotated; other clients must log in with the new fingerprint:\n  {}",
+        login.address, renewed.fingerprint
     );
     output.object(&renewed, told)
 }
@@ -287,7 +287,7 @@ pub(super) async fn rotate_ca(profile: Profile<'_>, output: Output) -> Result<()
 pub(super) async fn logout(profile: Profile<'_>, output: Output) -> Result<(), Failure> {
     let path = Config::path()?;
     let mut config = Config::read(&path)?;
-    let (name, known) = config.appliance(profile.0)?;
+    let (name, known) = profile.saved(&config)?;
     let name = name.to_owned();
     let ended = known.client()?.session_delete().await;
     config.appliances.remove(&name);

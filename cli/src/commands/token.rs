@@ -4,12 +4,12 @@ use api::client::Client;
 use api::ids::TokenId;
 use api::names::{Name, Ref};
 use api::units::Millis;
-use api::users::{Secret, Token, TokenCreate, TokenCreated, TokenUpdate};
+use api::users::{Token, TokenCreate, TokenCreated, TokenUpdate};
 use clap::{ArgAction, Subcommand};
 use serde_json::json;
 
 use super::user::Role;
-use crate::config::{Config, Profile};
+use crate::config::Profile;
 use crate::failure::Failure;
 use crate::output::{Details, Output, note, time, word, yes_no};
 
@@ -161,7 +161,7 @@ pub(super) async fn run(
             };
             let rotated = client.token_rotate(id).await?;
             if own == Some(id) {
-                save_secret(profile, &rotated.secret)?;
+                profile.replace_token(&rotated.secret)?;
                 note("the old secret stays valid until the new secret is first used");
             }
             print_secret(&rotated, output)
@@ -172,17 +172,6 @@ pub(super) async fn run(
             output.object(&json!({ "id": id }), format!("token {token} revoked"))
         }
     }
-}
-
-/// Stores a new secret in every saved login that has the same token as `profile`.
-fn save_secret(profile: Profile<'_>, secret: &Secret) -> Result<(), Failure> {
-    let path = Config::path()?;
-    let mut config = Config::read(&path)?;
-    let old = config.appliance(profile.0)?.1.token.clone();
-    for login in config.appliances.values_mut().filter(|it| it.token == old) {
-        login.token = secret.clone();
-    }
-    config.write(&path)
 }
 
 fn parent_name(tokens: &[Token], token: &Token) -> Option<String> {

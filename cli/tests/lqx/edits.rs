@@ -158,6 +158,7 @@ fn figures_of_showing_one_vm() {
             let mut command = Command::new(env!("CARGO_BIN_EXE_lqx"));
             command
                 .args(["vm", "show", "vm7"])
+                .env_clear()
                 .env("LQX_CONFIG", &lab.cluster.lqx_config);
             let start = Instant::now();
             assert!(command.output().unwrap().status.success());

@@ -87,6 +87,7 @@ impl Lab {
             .arg(env!("CARGO_BIN_EXE_lqx"))
             .env_clear()
             .env("LQX_CONFIG", &self.cluster.lqx_config)
+            .env("TZ", "UTC")
             .envs(environment.iter().cloned())
             .stdin(stdin);
         self.launch(&mut lqx, line)
@@ -94,6 +95,7 @@ impl Lab {
 
     /// Starts any build of `lqx` in the working directory.
     pub fn spawn_program(&self, lqx: &mut Command, line: &str) -> Lqx {
+        lqx.env_remove("LQX_ADDRESS").env_remove("LQX_TOKEN");
         self.launch(lqx.current_dir(&self.dir), line)
     }
 

@@ -16,6 +16,7 @@ mod contention;
 mod display;
 mod edits;
 mod encryption;
+mod environment;
 mod exports;
 mod hardware;
 mod history;
