@@ -5,7 +5,7 @@ use api::names::{Name, Ref};
 use api::schedules::{Schedule, ScheduleAction, ScheduleSpec};
 use clap::{Args, Subcommand};
 
-use super::backup::schedule::{SharedSettings, kept, when};
+use super::backup::schedule::{SharedSettings, kept, when, zone_name};
 use crate::args::{choices, lifetime_seconds};
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
@@ -122,7 +122,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             action,
             settings,
         } => {
-            let spec = ScheduleSpec::new(name, action.into(), settings.shared.timing(None)?);
+            let mut spec = ScheduleSpec::new(name, action.into(), settings.shared.timing(None)?);
+            spec.time_zone = settings.shared.initial_zone()?;
             (
                 client.schedule_create(&settings.over(spec)?).await?,
                 "created",
@@ -150,7 +151,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         schedule.selected_vms.len(),
         next_run(&schedule),
     );
-    let text = format!("schedule {name} {verb}; selected VMs: {vms}; next run: {next}");
+    let zone = zone_name(&schedule.spec.time_zone, 0);
+    let text =
+        format!("schedule {name} {verb}; selected VMs: {vms}; time zone: {zone}; next run: {next}");
     output.object(&schedule, text)
 }
 
@@ -168,6 +171,7 @@ fn details(schedule: &Schedule, names: &Names) -> Details {
         .add("Action", word(&spec.action))
         .each("Owner", &schedule.owner)
         .add("When", when(&spec.timing, &spec.time_zone, 0))
+        .add("Time zone", zone_name(&spec.time_zone, 0))
         .each("Covers", selection.all.then_some("all VMs"))
         .joined("VMs", selection.vms.iter().map(|it| names.of_ref(it)))
         .joined("Tags", &selection.tags)

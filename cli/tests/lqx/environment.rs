@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Stdio;
 
+use crate::backups::{PASSPHRASE, add_target};
 use crate::lab::Lab;
 
 #[track_caller]
@@ -55,4 +56,26 @@ fn a_saved_token_is_sent_only_to_its_own_address() {
     assert!(run(&lab, &[("LQX_ADDRESS", &host.to_string())], 0, "whoami").contains("admin"));
     let other = format!("localhost:{}", host.port());
     assert!(run(&lab, &[("LQX_ADDRESS", &other)], 2, "whoami").contains("LQX_TOKEN"));
+}
+
+#[test]
+fn a_new_schedule_is_in_the_local_time_zone_and_keeps_it() {
+    let lab = Lab::start(1);
+    add_target(&lab, PASSPHRASE, 0);
+    let (tokyo, unnamed) = ([("TZ", "Asia/Tokyo")], [("TZ", "JST-9")]);
+    for (noun, options) in [("schedule", "--action stop"), ("backup schedule", "")] {
+        let create = |rest: &str| format!("{noun} create {options} --all {rest}");
+        let created = run(&lab, &tokyo, 0, &create("a --at 20:00"));
+        assert!(created.contains("Asia/Tokyo") && created.contains("T11:00:00Z"));
+        let changed = run(&lab, &unnamed, 0, &format!("{noun} set a --at 21:00"));
+        assert!(changed.contains("Asia/Tokyo") && changed.contains("T12:00:00Z"));
+
+        assert!(run(&lab, &unnamed, 2, &create("b --at 20:00")).contains("--time-zone"));
+        let explicit = create("b --at 20:00 --time-zone UTC");
+        assert!(run(&lab, &unnamed, 0, &explicit).contains("T20:00:00Z"));
+        assert!(run(&lab, &unnamed, 0, &create("c --every 4h")).contains("time zone: UTC"));
+    }
+    let offset = "backup schedule create d --all --at 20:00 --utc-offset -03:30";
+    let created = run(&lab, &tokyo, 0, offset);
+    assert!(created.contains("UTC-03:30") && created.contains("T23:30:00Z"));
 }
