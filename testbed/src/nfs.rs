@@ -24,6 +24,8 @@ use crate::{needs, process};
 pub const ADDRESS: &str = "10.0.2.100";
 /// What it exports.
 pub const EXPORT: &str = "/vms";
+/// A second export, because a backup target cannot be inside a pool's export.
+pub const BACKUPS: &str = "/backups";
 /// How long the server keeps what a client has locked that it does not hear of any more, and how long it waits for its clients after a start.
 pub const LEASE: Duration = Duration::from_secs(10);
 const PROGRAM: &str = "ganesha.nfsd";
@@ -72,7 +74,7 @@ impl NfsServer {
             .with_context(|| format!("`{PROGRAM}` is not installed: `make deps`"))?;
         let ports = free_ports(&[2049], None)?;
         let (_, port) = *ports.first().context("no free port")?;
-        for name in ["export", "recovery"] {
+        for name in ["export", "backups", "recovery"] {
             fs::create_dir_all(folder.join(name))?;
         }
         let mut server = Self {
@@ -91,10 +93,14 @@ impl NfsServer {
     fn configuration(&self, minor_versions: &str) -> String {
         let (folder, port, lease) = (self.folder.display(), self.port, self.lease.as_secs());
         let squash = self.squash;
+        let access = format!(
+            "Protocols = 4; Transports = TCP; Access_Type = RW; Squash = {squash}; Anonymous_Uid = {NOBODY}; Anonymous_Gid = {NOBODY}; SecType = sys; FSAL {{ Name = VFS; }}"
+        );
         format!(
             "NFS_CORE_PARAM {{ Protocols = 4; NFS_Port = {port}; Bind_addr = 127.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; Allow_Set_Io_Flusher_Fail = true; }}
 NFSv4 {{ Minor_Versions = {minor_versions}; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
-EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; Protocols = 4; Transports = TCP; Access_Type = RW; Squash = {squash}; Anonymous_Uid = {NOBODY}; Anonymous_Gid = {NOBODY}; SecType = sys; FSAL {{ Name = VFS; }} }}
+EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; {access} }}
+EXPORT {{ Export_Id = 2; Path = {folder}/backups; Pseudo = {BACKUPS}; {access} }}
 "
         )
     }
@@ -132,6 +138,11 @@ EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; Protocols = 
     /// What it exports, here.
     pub fn export(&self) -> PathBuf {
         self.folder.join("export")
+    }
+
+    /// The directory of [`BACKUPS`].
+    pub fn backups(&self) -> PathBuf {
+        self.folder.join("backups")
     }
 
     /// Starts it again after [`Self::cut_power`].

@@ -208,7 +208,7 @@ impl Fixture {
         self.exec_and_files().await.context("exec and files")?;
         self.credentials().await.context("credentials")?;
         self.freezing(lab).await.context("freezing")?;
-        self.quiesced_backup(lab).await.context("backup")?;
+        self.quiesced_backup().await.context("backup")?;
         self.quiesced_export(lab).await.context("NBD export")
     }
 
@@ -343,8 +343,8 @@ impl Fixture {
             .map(drop)
     }
 
-    async fn quiesced_backup(&mut self, lab: &mut Lab) -> Result<()> {
-        add_nfs_target(&self.api, &lab.nfs_server()?.export()).await?;
+    async fn quiesced_backup(&mut self) -> Result<()> {
+        add_nfs_target(&self.api).await?;
         self.shell("rm /tmp/hooks").await?;
         ensure!(back_up(&self.api, "nas").await?.quiesced);
         self.shell(WRITE).await?;

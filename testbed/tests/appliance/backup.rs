@@ -5,7 +5,6 @@ mod instant;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -62,10 +61,9 @@ async fn add_target(api: &Client, name: &str, location: BackupLocation) -> Resul
     done(api, api.backup_target_create(&request).await?.task).await
 }
 
-/// Adds the target `nas` in a subdirectory of the lab's NFS export, which a pool may use too.
-pub async fn add_nfs_target(api: &Client, exported: &Path) -> Result<()> {
-    fs::create_dir(exported.join("backups"))?;
-    let (server, export) = (nfs::ADDRESS.to_owned(), format!("{}/backups", nfs::EXPORT));
+/// Adds the target `nas` on the lab's NFS server, which must be running.
+pub async fn add_nfs_target(api: &Client) -> Result<()> {
+    let (server, export) = (nfs::ADDRESS.to_owned(), nfs::BACKUPS.to_owned());
     add_target(api, "nas", BackupLocation::Nfs { server, export }).await
 }
 
@@ -77,7 +75,7 @@ async fn begin(api: &Client, target: &str, full: bool) -> Result<Accepted<VmBack
 /// Begins a full backup to NFS, and freezes the server once the backup has locked the repository.
 /// The VM's point in time is open by then, and the backup cannot finish.
 async fn begin_and_freeze(lab: &mut Lab, api: &Client) -> Result<TaskId> {
-    let directory = lab.nfs_server()?.export().join("backups/locks");
+    let directory = lab.nfs_server()?.backups().join("locks");
     let locks = || {
         let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
         BTreeSet::from_iter(entries.map(|entry| entry.file_name()))
@@ -196,7 +194,7 @@ fn backups_of_a_writing_guest_restore_from_s3_and_nfs() -> Result<()> {
         cluster::upload_guest(lab.appliance()?, &hosts[0].name).await?;
         let api = lab.appliance()?.api.clone();
         add_target(&api, "s3", s3.location()).await?;
-        add_nfs_target(&api, &lab.nfs_server()?.export()).await?;
+        add_nfs_target(&api).await?;
 
         let (vm, mut console) = start_web(&api).await?;
         let first_digest = console.run(DIGEST, secs(120)).await?;

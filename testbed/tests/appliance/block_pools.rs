@@ -284,7 +284,7 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         server.freeze(true)?;
         guest.hold(0, 100..101, stamp("late"), secs(2)).await?;
         reaches(&host, "san", PoolPhase::Failed).await?;
-        host.ok("volume create unaffected --size 8M --timeout 10")?;
+        host.ok("volume create unaffected --size 8M --local --timeout 10")?;
         server.freeze(false)?;
         ensure!(guest.release().await? == 0, "the guest saw an I/O error");
         reaches(&host, "san", PoolPhase::Ready).await?;

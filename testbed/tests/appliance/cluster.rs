@@ -362,6 +362,7 @@ fn cluster_bears_a_frozen_leader_a_bad_network_and_a_power_cut_of_all() -> Resul
 fn volume(name: &str, host: &Name) -> Result<VolumeCreate> {
     let mut request = VolumeCreate::empty(name.parse()?, Mib(1));
     request.host = Some(host.as_str().parse()?);
+    request.local = true;
     Ok(request)
 }
 

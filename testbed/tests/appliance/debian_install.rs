@@ -108,7 +108,8 @@ impl Fixture {
     }
 
     async fn power_off(&self, vm: &str) -> Result<()> {
-        self.lqx.ends(0, &format!("vm stop {vm} --timeout 900"))?;
+        self.lqx
+            .ends(0, &format!("vm stop {vm} --no-force --timeout 900"))?;
         let stopped = phase(&self.api, self.id(vm).await?, VmPhase::Stopped, SLOW);
         stopped.await.map(drop)
     }
@@ -174,7 +175,7 @@ impl Fixture {
         let others = lab.start_hosts_at(1, &[HostBuilder::storage(), HostBuilder::storage()])?;
         self.hosts = cluster::grow(lab, others).await?;
         lab.pause_consoles()?;
-        add_nfs_target(&self.api, &lab.nfs_server()?.export()).await
+        add_nfs_target(&self.api).await
     }
 
     async fn migrate(&self) -> Result<()> {
@@ -214,7 +215,8 @@ impl Fixture {
 
     async fn restore(&self, backup: &str) -> Result<GuestConsole> {
         self.power_off(VM).await?;
-        let restore = format!("backup restore {backup} --name restored --start");
+        // The original still exists, so the copy's NIC is connected only if it is mapped.
+        let restore = format!("backup restore {backup} --name restored --map lan=lan --start");
         self.lqx.ends(0, &restore)?;
         let mut console = self.log_in("restored").await?;
         // The lab's gateway learns the VM's new MAC address only from an ARP request.

@@ -53,7 +53,7 @@ fn each_bottleneck_of_a_guest_is_named_and_a_healthy_guest_has_none() -> Result<
         nfs::make_pool(api, "nas").await?;
         let mut web = demonstration("web")?;
         for volume in [
-            json!({"name": "near", "size": 16}),
+            json!({"name": "near", "size": 16, "local": true}),
             json!({"name": "far", "size": 16, "pool": "nas"}),
         ] {
             web.disks

@@ -100,9 +100,10 @@ async fn lose_and_recover(fixture: &mut Fixture<'_>) -> Result<()> {
     }
     fixture.say("every write and TPM is there");
 
-    // The backup did not know these snapshots.
+    // The backup did not know these snapshots. Their hardware has the lost kernel.
     for guest in &mut guests[..2] {
-        host.ok(&format!("vm snapshot revert {} later", guest.name))?;
+        let name = guest.name;
+        host.ok(&format!("vm snapshot revert {name} later --keep-hardware"))?;
         host.ok(&format!("vm start {}", guest.name))?;
         let mut verifier = Verifier::open(&host.api, guest.name).await?;
         let later = guest.written.pop().context("no write")?;

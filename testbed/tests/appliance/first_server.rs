@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use api::boot::HostKernelSettings;
 use api::client::Client;
-use api::hosts::HostPhase;
+use api::hosts::{HostApproval, HostPhase};
 use api::joining::JoinTokenCreate;
 use api::users::Secret;
 use testbed::accel::KERNEL_ARGUMENTS;
@@ -109,7 +109,8 @@ fn a_rack_becomes_one_cluster_without_a_key_press() -> Result<()> {
         });
         let pending = pending.await.with_context(screens)?;
         ensure!(pending.inventory.product.ends_with("SN2"), "{pending:?}");
-        api.host_approve(pending.id).await?;
+        let code = pending.code.context("the request has no code")?;
+        api.host_approve(pending.id, &HostApproval { code }).await?;
         for port in 0..3 {
             let (name, own) = (
                 format!("rack-{port}"),

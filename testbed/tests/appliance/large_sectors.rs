@@ -54,9 +54,7 @@ fn a_guest_keeps_512_byte_sectors_on_a_disk_with_larger_ones() -> Result<()> {
         }
         let machines = lab.machine_with_sector_sizes(&disks)?;
         let name = form(lab, machines).await?.remove(0).name;
-        // Only backups use the export.
-        let export = lab.file("export");
-        let host = Host::first_of(lab, &name, export).await?;
+        let host = Host::first_of(lab, &name).await?;
         let lvm = format!("--lvm {name} --disk lab-disk-1");
         host.fails(
             &format!("pool create mixed {lvm},lab-disk-2"),

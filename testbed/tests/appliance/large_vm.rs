@@ -40,7 +40,8 @@ fn a_10_tib_disk_survives_encryption_migration_a_move_a_snapshot_and_a_backup() 
 }
 
 async fn large_disk(lab: &mut Lab) -> Result<()> {
-    let (progress, export) = (Progress::new(lab)?, lab.nfs_server()?.export());
+    let progress = Progress::new(lab)?;
+    lab.nfs_server()?;
     // LVM reports a volume's usage in steps of 0.01 %, so a copy needs 1 GiB of free space.
     let disks = ["lvm-0.raw", "lvm-1.raw"].map(|name| (1, lab.file(name)));
     for (_, disk) in &disks {
@@ -50,7 +51,7 @@ async fn large_disk(lab: &mut Lab) -> Result<()> {
     let hosts = cluster::form(lab, machines).await?;
     progress.say("the cluster is formed");
     lab.pause_consoles()?;
-    let host = Host::first_of(lab, &hosts[0].name, export.clone()).await?;
+    let host = Host::first_of(lab, &hosts[0].name).await?;
     let (api, thin) = (&host.api, lvm::pool_name(&hosts[0]));
     lvm::make_pools(api, &hosts).await?;
     // The overcommit limit needs 210 GiB for the disk and its snapshot.
@@ -65,7 +66,7 @@ async fn large_disk(lab: &mut Lab) -> Result<()> {
     eventually("a cluster key is created", BOOT, create_key).await?;
     api.cluster_key_import(&api.cluster_key_export().await?)
         .await?;
-    add_nfs_target(api, &export).await?;
+    add_nfs_target(api).await?;
     host.ok("pool overcommit nas 10000")?;
     host.ok(&format!("volume create data --size 10240G --pool {thin}"))?;
     host.create_vm("data").await?;

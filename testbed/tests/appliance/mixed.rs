@@ -131,11 +131,9 @@ impl LabSite<'_> {
             let task = api.pool_create(&request).await?.task;
             api.task_wait(task, Self::PATIENCE).await?;
         }
-        fs::create_dir_all(self.lab.nfs_server()?.export().join(TARGET))?;
-        let export = format!("{}/{TARGET}", nfs::EXPORT);
         let request = from_value(json!({
             "name": TARGET, "passphrase": "correct horse battery",
-            "location": {"nfs": {"server": nfs::ADDRESS, "export": export}},
+            "location": {"nfs": {"server": nfs::ADDRESS, "export": nfs::BACKUPS}},
         }))?;
         let task = api.backup_target_create(&request).await?.task;
         api.task_wait(task, Self::PATIENCE).await?;

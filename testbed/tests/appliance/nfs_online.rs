@@ -27,10 +27,10 @@ async fn start_vm(lab: &mut Lab, api: &Client) -> Result<VmId> {
         .await?;
     let mut vm = demonstration("web")?;
     for volume in [
-        json!({"name": "data", "size": 16}),
+        json!({"name": "data", "size": 16, "local": true}),
         json!({"name": "linked", "size": 64, "pool": "nas", "from_image": "base", "clone": "linked"}),
         json!({"name": "raw", "size": 64, "pool": "nas"}),
-        json!({"name": "local", "size": 64}),
+        json!({"name": "local", "size": 64, "local": true}),
     ] {
         vm.disks
             .push(from_value(json!({"volume": volume["name"]}))?);

@@ -92,13 +92,13 @@ fn volumes_grow_on_nfs_4_1() -> Result<()> {
 fn backups_go_to_nfs_4_0() -> Result<()> {
     lab_test("nfs_4_0", async |lab| {
         lab.nfs_server()?.offer_only(0)?;
-        let export = lab.nfs_server()?.export();
+        let backups = lab.nfs_server()?.backups();
         let api = lab.prepared().await?.api.clone();
-        add_nfs_target(&api, &export).await?;
+        add_nfs_target(&api).await?;
         let request = demonstration_with_disk(&api, "web").await?;
         api.vm_create(&request).await?;
         back_up(&api, "nas").await?;
-        ensure!(export.join("backups/snapshots").read_dir()?.count() == 1);
+        ensure!(backups.join("snapshots").read_dir()?.count() == 1);
         Ok(())
     })
 }

@@ -42,20 +42,18 @@ pub struct Host {
     pub name: String,
     /// See [`nfs::is_version_4_1`].
     nfs_4_1: bool,
-    /// The directory that the lab's NFS server exports.
-    export: PathBuf,
 }
 
 impl Host {
     pub async fn boot(lab: &mut Lab, disks: &[PathBuf]) -> Result<Self> {
-        let export = lab.nfs_server()?.export();
+        lab.nfs_server()?;
         let machines = lab.machine_with_disks(disks)?;
         let name = form(lab, machines).await?.remove(0).name;
-        Self::first_of(lab, &name, export).await
+        Self::first_of(lab, &name).await
     }
 
     /// Uploads the images to the first host of a cluster that has been formed.
-    pub async fn first_of(lab: &mut Lab, name: &Name, export: PathBuf) -> Result<Self> {
+    pub async fn first_of(lab: &mut Lab, name: &Name) -> Result<Self> {
         let first = lab.appliances().first().context("no appliance")?;
         verifier::upload(first, name).await?;
         let api = first.api.clone();
@@ -75,7 +73,6 @@ impl Host {
             lqx,
             name: name.to_string(),
             nfs_4_1: false,
-            export,
         };
         host.ok(&format!("image upload {} --name seed", image.display()))?;
         Ok(host)
@@ -147,7 +144,7 @@ pub async fn expect(guest: &mut Verifier, disk: u64, text: &str) -> Result<()> {
 /// Takes a full and an incremental backup of the running guest, and returns the second.
 async fn back_up_twice(host: &Host, guest: &mut Verifier) -> Result<VmBackup> {
     if host.api.backup_target_list().await?.items.is_empty() {
-        add_nfs_target(&host.api, &host.export).await?;
+        add_nfs_target(&host.api).await?;
     }
     write(guest, "full").await?;
     back_up(&host.api, "nas").await?;
@@ -246,7 +243,8 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
     if pool.is_some() {
         ensure!(promises("Move a volume out")? && promises("Move a volume in")?);
         write(&mut guest, "moved").await?;
-        host.ok("volume move data --local")?;
+        // On three hosts, this ends the VM's high availability.
+        host.ok("volume move data --local --accept-risk")?;
         expect(&mut guest, 0, "moved").await?;
         write(&mut guest, "back").await?;
         luns_are_blank(host, pool, 1).await?;

@@ -155,6 +155,7 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
                     cloning: Default::default(),
                     host: None,
                     pool: None,
+                    local: false,
                     kind: Default::default(),
                     for_vm: None,
                     encrypted: false,

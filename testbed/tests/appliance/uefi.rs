@@ -48,6 +48,7 @@ fn uefi_a_vm_boots_what_is_on_its_disk() -> Result<()> {
             cloning: Default::default(),
             host: None,
             pool: None,
+            local: false,
             kind: Default::default(),
             for_vm: None,
             encrypted: false,

@@ -99,7 +99,9 @@ fn a_guest_keeps_its_data_through_interrupted_vm_operations() -> Result<()> {
             Ok(Some(ok(&format!("host overcommit {first} 200"))?))
         })
         .await?;
-        ok(&format!("volume create root --size 64M --host {first}"))?;
+        ok(&format!(
+            "volume create root --size 64M --local --host {first}"
+        ))?;
         let create = async |name: &str, host: &api::names::Name| {
             let mut request = demonstration(name)?;
             request.host = Some(host.as_str().parse()?);

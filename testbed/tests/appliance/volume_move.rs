@@ -97,7 +97,7 @@ fn linked_clones_and_lvm_snapshots_move_while_the_guest_runs() -> Result<()> {
         nfs::make_pool(&host.api, POOL).await?;
         for volume in ["data", "journal"] {
             host.ok(&format!(
-                "volume create {volume} --size 32M --from-image seed --linked"
+                "volume create {volume} --size 32M --from-image seed --linked --local"
             ))?;
         }
         host.create_vm("data").await?;

@@ -95,7 +95,9 @@ async fn copies(lab: &mut Lab, host: &Host, pool: &str, server: &BlockServer) ->
     let synced = guest.status().await?.synced;
     host.kill_vm().await?;
 
-    host.ok(&format!("vm create copy --template {pool} --cloud-init=no"))?;
+    host.ok(&format!(
+        "vm create copy --template {pool} --local --cloud-init=no"
+    ))?;
     let deployed = host.api.vm_get("copy").await?.disks[0].volume;
     host.ok("vm delete copy")?;
     host.ok(&format!("vm disk add web {deployed}"))?;

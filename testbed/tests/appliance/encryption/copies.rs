@@ -152,7 +152,7 @@ pub async fn backup(fixture: &mut Fixture<'_>) -> Result<()> {
 pub async fn back_up(fixture: &mut Fixture<'_>, vm: &str) -> Result<VmBackup> {
     let api = fixture.api.clone();
     if api.backup_target_list().await?.items.is_empty() {
-        add_nfs_target(&api, &fixture.lab.nfs_server()?.export()).await?;
+        add_nfs_target(&api).await?;
     }
     let request = from_value(json!({"vm": vm, "target": "nas", "full": false}))?;
     let accepted = api.vm_backup_create(&request).await?;
@@ -178,7 +178,7 @@ fn restic_dump(fixture: &mut Fixture<'_>, backup: &VmBackup, file: &str) -> Resu
     let snapshot = backup.snapshot.as_deref().context("no snapshot")?;
     let output = Command::new("restic")
         .args(["--no-cache", "--no-lock", "-r"])
-        .arg(fixture.lab.nfs_server()?.export().join("backups"))
+        .arg(fixture.lab.nfs_server()?.backups())
         .args(["dump", snapshot])
         .arg(format!("/{file}"))
         .env("RESTIC_PASSWORD", PASSPHRASE)

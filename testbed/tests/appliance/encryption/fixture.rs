@@ -87,7 +87,7 @@ impl<'a> Fixture<'a> {
         let api = lab.appliances()[0].api.clone();
         let id = api.system_get().await?.host.context("no host ID")?;
         let name = api.host_get(id).await?.name;
-        let mut host = Host::first_of(lab, &name, export.clone()).await?;
+        let mut host = Host::first_of(lab, &name).await?;
         host.lqx.set_limit(SLOW);
         progress.say("the cluster is formed");
 
@@ -174,9 +174,10 @@ impl<'a> Fixture<'a> {
         self.secrets.retain(|it| it != marker);
     }
 
-    /// The pool, the NFS export with the backups, and each host's disk after a sync.
+    /// The pool, both NFS exports, and each host's disk after a sync.
     pub fn media(&mut self) -> Result<Vec<PathBuf>> {
-        let mut media = vec![self.pool[0].clone(), self.lab.nfs_server()?.export()];
+        let server = self.lab.nfs_server()?;
+        let mut media = vec![self.pool[0].clone(), server.export(), server.backups()];
         media.dedup();
         for appliance in self.lab.appliances() {
             if appliance.machine.is_on() {
@@ -203,7 +204,8 @@ impl<'a> Fixture<'a> {
         let name = self.name();
         let request = from_value(json!({
             "name": name, "size": 8, "from_image": "seed", "encrypted": encrypted,
-            "pool": pool, "host": pool.is_none().then_some(&self.host.name),
+            "pool": pool, "local": pool.is_none(),
+            "host": pool.is_none().then_some(&self.host.name),
         }))?;
         let task = self.api.volume_create(&request).await?.task;
         self.api.task_wait(task, SLOW).await?;

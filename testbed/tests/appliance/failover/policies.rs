@@ -171,7 +171,7 @@ pub async fn a_dead_host_is_removed(trial: &mut Trial<'_>) -> Result<()> {
     ensure!(refusal.contains("failover reserve"), "{refusal}");
     site.run("vm start urgent --from-reserve")?;
     site.run(&format!(
-        "vm create local --kernel {IMAGE} --memory 64 --disk-size 8M {here}"
+        "vm create local --kernel {IMAGE} --memory 64 --disk-size 8M --local {here}"
     ))?;
     site.would_restart(&["urgent", VM]).await?;
 

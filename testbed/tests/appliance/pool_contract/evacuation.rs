@@ -60,7 +60,7 @@ fn a_pool_is_emptied_across_a_power_cut() -> Result<()> {
         .await?;
         ensure!(api.pool_get("thin").await?.volumes == 3);
         for folder in ["volumes", "suspended"] {
-            let left: Vec<_> = fs::read_dir(host.export.join(folder))?.collect();
+            let left: Vec<_> = fs::read_dir(lab.nfs_server()?.export().join(folder))?.collect();
             ensure!(left.is_empty(), "{left:?}");
         }
         host.ok("pool delete nas")?;
@@ -107,7 +107,7 @@ fn running_vms_leave_a_pool_with_their_uefi_variables_and_tpm_state() -> Result<
         set_variable(&mut shell, "a1").await?;
 
         host.ok("pool evacuate nas --to thin")?;
-        let left: Vec<_> = fs::read_dir(host.export.join("firmware"))?.collect();
+        let left: Vec<_> = fs::read_dir(lab.nfs_server()?.export().join("firmware"))?.collect();
         ensure!(left.is_empty(), "{left:?}");
         host.ok("pool delete nas")?;
         guest.expect_tpm("in a NAS").await?;

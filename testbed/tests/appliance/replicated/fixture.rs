@@ -57,8 +57,6 @@ pub struct Fixture<'a> {
     pub journal: Option<Journal>,
     /// When the hosts had booted. `None` once the time to the first protected VM is printed.
     booted: Option<Instant>,
-    /// The directory that the NFS server for backups exports.
-    export: PathBuf,
     pub progress: Rc<Progress>,
     /// The pool's summary as last printed.
     summary: RefCell<String>,
@@ -87,10 +85,9 @@ impl<'a> Fixture<'a> {
     /// Forms a cluster that has no pool yet.
     pub async fn boot(lab: &'a mut Lab, with_backup_server: bool) -> Result<Self> {
         let progress = Rc::new(Progress::new(lab)?);
-        let export = match with_backup_server {
-            true => lab.nfs_server()?.export(),
-            false => PathBuf::new(),
-        };
+        if with_backup_server {
+            lab.nfs_server()?;
+        }
         let file = |index: usize| lab.file(&format!("pool-{index}.raw"));
         let disks: Vec<PathBuf> = (0..HOSTS).map(file).collect();
         let used_disk = lab.file("used.raw");
@@ -110,7 +107,7 @@ impl<'a> Fixture<'a> {
         let hosts = form(lab, machines).await?;
         lab.pause_consoles()?;
         progress.say("the cluster is formed");
-        let host = pool_contract::Host::first_of(lab, &hosts[0].name, export.clone()).await?;
+        let host = pool_contract::Host::first_of(lab, &hosts[0].name).await?;
         progress.say("the images are uploaded");
         Ok(Self {
             lab,
@@ -122,7 +119,6 @@ impl<'a> Fixture<'a> {
             pool_memory: Mib(0),
             journal: None,
             booted,
-            export,
             progress,
             summary: RefCell::default(),
         })
@@ -139,8 +135,8 @@ impl<'a> Fixture<'a> {
         let machines = self.lab.storage_hosts(&attached, HOSTS)?;
         self.hosts = form(self.lab, machines).await?;
         self.lab.pause_consoles()?;
-        let (name, export) = (self.hosts[0].name.clone(), self.export.clone());
-        self.host = Rc::new(pool_contract::Host::first_of(self.lab, &name, export).await?);
+        let name = self.hosts[0].name.clone();
+        self.host = Rc::new(pool_contract::Host::first_of(self.lab, &name).await?);
         Ok(())
     }
 

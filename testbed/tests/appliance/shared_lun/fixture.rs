@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -80,8 +80,6 @@ pub struct Fixture<'a> {
     pub luns: Vec<usize>,
     apis: Vec<Client>,
     exported: Vec<usize>,
-    /// The directory that the NFS server for backups exports.
-    export: PathBuf,
     progress: Progress,
 }
 
@@ -184,8 +182,8 @@ fn adapter_arguments(lun: &Path) -> Result<Vec<String>> {
     Ok(arguments)
 }
 
-async fn log_in(lab: &mut Lab, name: &Name, export: &Path) -> Result<Rc<pool_contract::Host>> {
-    let mut host = pool_contract::Host::first_of(lab, name, export.to_owned()).await?;
+async fn log_in(lab: &mut Lab, name: &Name) -> Result<Rc<pool_contract::Host>> {
+    let mut host = pool_contract::Host::first_of(lab, name).await?;
     host.lqx.set_limit(SLOW);
     Ok(Rc::new(host))
 }
@@ -194,10 +192,9 @@ impl<'a> Fixture<'a> {
     /// Forms a cluster that has no pool yet. The network has a place for one more host.
     pub async fn boot(lab: &'a mut Lab, hosts: usize, steps: &[&str]) -> Result<Self> {
         let progress = Progress::new(lab)?;
-        let export = match steps.contains(&"contract") {
-            true => lab.nfs_server()?.export(),
-            false => PathBuf::new(),
-        };
+        if steps.contains(&"contract") {
+            lab.nfs_server()?;
+        }
         if hosts > 1 {
             lab.shorten_leases();
         }
@@ -221,7 +218,7 @@ impl<'a> Fixture<'a> {
         let hosts = form(lab, machines).await?;
         lab.pause_consoles()?;
         progress.say("the cluster is formed");
-        let host = log_in(lab, &hosts[0].name, &export).await?;
+        let host = log_in(lab, &hosts[0].name).await?;
         progress.say("the images are uploaded");
         Ok(Self {
             apis: lab.appliances().iter().map(|it| it.api.clone()).collect(),
@@ -233,7 +230,6 @@ impl<'a> Fixture<'a> {
             absent: None,
             luns: vec![MAIN_LUN],
             exported: vec![MAIN_LUN],
-            export,
             progress,
         })
     }
@@ -244,7 +240,7 @@ impl<'a> Fixture<'a> {
         let api = self.lab.appliances()[0].api.clone();
         self.hosts = api.host_list().await?.items;
         let name = &self.hosts.first().context("no host")?.name;
-        self.host = log_in(self.lab, name, &self.export).await?;
+        self.host = log_in(self.lab, name).await?;
         self.apis = vec![api];
         Ok(())
     }

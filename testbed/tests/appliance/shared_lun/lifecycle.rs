@@ -154,7 +154,9 @@ pub async fn moves(fixture: &mut Fixture<'_>) -> Result<()> {
             .await?;
         host.ok(&format!("vm snapshot create {VM} first"))?;
         verifier.write(0, replaced.clone(), stamp("head")).await?;
-        host.ok(&format!("volume move data {to} --drop-snapshots"))?;
+        host.ok(&format!(
+            "volume move data {to} --drop-snapshots --accept-risk"
+        ))?;
         verifier.write(0, later.clone(), stamp("moved")).await?;
         expected.extend([
             (frozen, stamp("frozen")),

@@ -3,7 +3,6 @@
 //! The kinds of pools are split over two tests, because all of them together overload emulated
 //! hosts until their Ceph commands time out.
 
-use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -136,8 +135,8 @@ async fn create_storage(
     let kernel = verifier::kernel()?;
     let upload = format!("image upload {} --kind kernel", kernel.display());
     lqx.ends(0, &format!("{upload} --name kernel"))?;
-    fs::create_dir(lab.nfs_server()?.export().join("backups"))?;
-    let add = format!("backup target add nas --nfs {export}/backups --passphrase-stdin");
+    let backups = format!("{}:{}", nfs::ADDRESS, nfs::BACKUPS);
+    let add = format!("backup target add nas --nfs {backups} --passphrase-stdin");
     lqx.told(&add, "correct horse battery\n").map(drop)
 }
 

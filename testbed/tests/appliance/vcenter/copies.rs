@@ -98,7 +98,7 @@ pub async fn nfs_folder(it: &Fixture<'_>, content: &[u8]) -> Result<()> {
     let directory = nfs_directory(it);
     let files = disks::checksums(&directory)?;
     let url = format!("nfs://{}{}/web/web.vmx", nfs::ADDRESS, nfs::EXPORT);
-    it.lqx.ends(0, &format!("vm import {url} web"))?;
+    it.lqx.ends(0, &format!("vm import {url} web --local"))?;
     it.compare("web", 0, content).await?;
     ensure!(
         disks::checksums(&directory)? == files,

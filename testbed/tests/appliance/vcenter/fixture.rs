@@ -131,6 +131,9 @@ impl<'a> Fixture<'a> {
         for (key, value) in settings.as_object().context("settings are an object")? {
             request[key] = value.clone();
         }
+        // An earlier step may have added the NFS pool, which would be the default.
+        let is_local = request["mappings"]["pool"].is_null();
+        request["mappings"]["local"] = json!(is_local);
         self.api.import_plan_create(&from_value(request)?).await?;
         self.plan = Some(name.to_owned());
         Ok(())

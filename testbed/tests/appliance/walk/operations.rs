@@ -241,8 +241,8 @@ impl Walk<'_> {
         if !has_memory {
             self.model.machine.reboot();
         }
-        let reverted = if operation == RevertHardware {
-            let options = from_value(json!({"hardware": true}))?;
+        let reverted = if operation == RevertDisks {
+            let options = from_value(json!({"hardware": false}))?;
             self.api
                 .vm_snapshot_restore(&self.vm, &name, &options)
                 .await?
