@@ -118,6 +118,7 @@ resource "limiquantix_vm" "db" {
 resource "limiquantix_vm" "clone" {
   name        = "clone"
   template_id = data.limiquantix_template.debian.id
+  boot_disk   = { local = true }
   nics        = [{ network_id = limiquantix_network.lan.id, mac = "02-00-00-00-00-AB" }]
   cloud_init = {
     interfaces = [{ address = "192.0.2.10/24", gateway = "192.0.2.1", ipv6_address = "2001:db8::10/64" }]
@@ -131,7 +132,7 @@ resource "limiquantix_vm" "setup" {
   memory_mib      = 4096
   power           = "stopped"
   host_id         = data.limiquantix_host.first.id
-  boot_disk       = { size_mib = 64 }
+  boot_disk       = { size_mib = 64, pool_id = data.limiquantix_pool.nas.id }
   cdrom_image_ids = [limiquantix_image.iso.id, ""]
 }
 

@@ -19,7 +19,13 @@ ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-\d+)?|[0-9a-f]{2}(:
 
 def test_the_python_client_keeps_its_names_and_parameters(monkeypatch):
     monkeypatch.syspath_prepend(REPOSITORY / "target/python")
-    assert surface.broken((BASELINE / "python-client.txt").read_text(), surface.python()) == []
+    # The approval of a host now needs the code from its console.
+    announced = [
+        f"limiquantix.api.hosts.host_approve.{function} gained needs=body"
+        for function in ["asyncio", "asyncio_detailed", "sync", "sync_detailed"]
+    ]
+    recorded = (BASELINE / "python-client.txt").read_text()
+    assert surface.broken(recorded, surface.python()) == announced
 
 
 def test_the_ansible_collection_keeps_its_options(monkeypatch):
@@ -42,14 +48,21 @@ def test_a_removal_a_changed_default_and_a_new_requirement_are_detected():
 
 
 def apply_configuration(cluster, config):
+    """Creates the objects of a released configuration where the release did.
+
+    A disk without a pool was local then. With several shared pools, a new one now needs a choice.
+    """
     cluster.add_pool_and_template()
     cluster.run(
         "lqx backup target add vault --nfs 127.0.0.1:/backups --passphrase-stdin"
         " <<<'compatibility fixture'"
     )
     (cluster.home / "install.iso").write_bytes(bytes(32768) + b"\x01CD001\x01".ljust(4096, b"\0"))
-    workspace = Workspace(cluster, config)
+    local = re.sub(r"(boot_disk +=) \{(?!.*pool_id)", r"\1 { local = true,", config)
+    local = re.sub(r"template_id = .*", r"\g<0>\nboot_disk = { local = true }", local)
+    workspace = Workspace(cluster, local)
     workspace.apply()
+    workspace.write(config)
     return workspace
 
 
@@ -109,3 +122,4 @@ def test_terraform_plans_no_change_for_a_released_state(name, start_cluster):
     workspace.edit('"primary"', '"changed"')
     workspace.apply({"vm.db": "update"})
     assert cluster.show("vm", "db")["notes"] == "changed"
+    assert not cluster.show("volume", "setup-boot").get("pool")

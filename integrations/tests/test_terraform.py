@@ -282,12 +282,13 @@ def test_vms_are_placed_with_their_local_disks(cluster):
             vcpus      = 1
             memory_mib = 64
             keep_apart = "db"
-            boot_disk  = { size_mib = 8 }
+            boot_disk  = { size_mib = 8, local = true }
         }
         resource "limiquantix_volume" "data" {
             count    = 3
             name     = "data-${count.index}"
             size_mib = 8
+            local    = true
             host_id  = data.limiquantix_host.all[1].id
         }
         resource "limiquantix_vm" "web" {
@@ -306,6 +307,53 @@ def test_vms_are_placed_with_their_local_disks(cluster):
     workspace.apply({"vm.db[0]": "create"})
     workspace.destroy()
     assert cluster.names("volume") == ["db-0-boot"]
+
+
+def test_a_change_that_ends_a_protection_needs_accept_risk(start_cluster):
+    cluster = start_cluster(hosts=3)
+    cluster.add_pool_and_template()
+    workspace = Workspace(
+        cluster,
+        """data "limiquantix_template" "debian" { name = "debian" }
+        data "limiquantix_host" "first" { name = "dev-1" }
+        resource "limiquantix_volume" "scratch" {
+            count    = 2
+            name     = "scratch-${count.index}"
+            size_mib = 8
+            local    = true
+            host_id  = data.limiquantix_host.first.id
+        }
+        resource "limiquantix_vm" "bound" {
+            name        = "bound"
+            template_id = data.limiquantix_template.debian.id
+            disks       = [{ volume_id = limiquantix_volume.scratch[0].id }]
+        }
+        resource "limiquantix_vm" "a" {
+            name       = "a"
+            vcpus      = 1
+            memory_mib = 64
+            host_id    = data.limiquantix_host.first.id
+            boot_disk  = { size_mib = 8 }
+            disks      = []
+        }
+        """,
+    )
+    # A new VM needs no consent for its local disk.
+    workspace.apply()
+    assert cluster.show("vm", "bound")["unprotected"]
+
+    config, attached = workspace.config, "= [{ volume_id = limiquantix_volume.scratch[1].id }]"
+    for change in [("{ size_mib = 8 }", "{ size_mib = 8, local = true }"), ("= []", attached)]:
+        workspace.write(config.replace(*change))
+        messages = workspace.report("apply", status=1)[1]
+        for prefix in ["Warning: The apply will fail: ", "Error: "]:
+            assert prefix + "VM `a` would no longer fail over" in messages
+        assert all("set `accept_risk = true`" in it for it in messages.splitlines()), messages
+        assert not cluster.show("vm", "a").get("unprotected")
+
+    workspace.edit(attached, f"{attached}\naccept_risk = true")
+    assert "Accepted risk: VM `a` would no longer fail over" in workspace.report("apply")[1]
+    assert "scratch-1" in cluster.show("vm", "a")["unprotected"]
 
 
 def test_a_change_that_fails_live_needs_allow_restart(cluster):

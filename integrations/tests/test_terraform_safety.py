@@ -475,3 +475,45 @@ def test_guestinfo_manages_only_its_own_keys(workspace, cluster):
     assert keys() == ["metadata", "other", "userdata"]
     workspace.edit(values, "")
     assert keys() == ["other"]
+
+
+def test_a_disk_stays_where_it_is_unless_the_configuration_names_a_place(workspace, cluster):
+    nas, local = cluster.show("pool", "nas")["id"], "size_mib = 8\nlocal = true"
+    workspace.write(
+        TEMPLATE
+        + volume("far")
+        + volume("near", local)
+        + vm("roaming", "boot_disk = { size_mib = 8 }")
+        + vm("staying", DEPLOYED, "boot_disk = { local = true }")
+    )
+
+    def pools():
+        workspace.report("apply")
+        assert workspace.report("plan")[0] == {}
+        boot = [cluster.show("vm", it)["disks"][0]["volume"] for it in ["roaming", "staying"]]
+        return [cluster.show("volume", it).get("pool") for it in ["far", "near", *boot]]
+
+    assert pools() == [nas, None, nas, None]
+    cluster.run("lqx volume move near --pool nas")
+    assert pools() == [nas, None, nas, None]
+    config = workspace.config
+    workspace.edit("local = true", "")
+    assert pools() == [nas, None, nas, None]
+    workspace.write(config.replace("{ size_mib = 8 }", "{ local = true }"))
+    assert pools() == [nas, None, None, None]
+
+    workspace.write(volume("both", f'{local}\npool_id = "{nas}"'))
+    assert "set either `pool_id` or `local`" in workspace.refusal("validate")
+
+
+@pytest.mark.parametrize("power", ["running", "suspended"])
+def test_a_destroy_lets_the_guest_flush_a_volume_that_stays(workspace, cluster, power):
+    name = f"flushed-{power}"
+    settings = [disks(name), f'power = "{power}"', "shutdown_timeout_seconds = 600"]
+    workspace.write(volume(name) + vm(name, *settings))
+    workspace.report("apply")
+    vm_id = cluster.show("vm", name)["id"]
+    workspace.report(f"destroy -target limiquantix_vm.{name}")
+    tasks = json.loads(cluster.run("lqx task list -o json"))
+    kinds = {it["kind"] for it in tasks if it["object"] == vm_id}
+    assert "vm_stop" in kinds and "vm_kill" not in kinds

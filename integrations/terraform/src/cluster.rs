@@ -7,13 +7,13 @@ use api::client::{Client, ClientError};
 use api::endpoints::{self, Info};
 use api::users::Secret;
 use api::{ApiError, ErrorCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result, found};
 use crate::run::Run;
 use crate::schema::{Attribute, string};
-use crate::value::text;
+use crate::value::{items, text};
 
 /// How long a request is repeated. A new leader is elected, and the cluster's address has moved to
 /// another host, well within this time.
@@ -86,6 +86,13 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// The same connection, whose requests may end a protection if `accepts` is true.
+    pub fn accepting_risk(&self, accepts: bool) -> Self {
+        let mut cluster = self.clone();
+        cluster.client = cluster.client.accepting_risk(accepts);
+        cluster
+    }
+
     /// The same connection for cleaning up after an interruption.
     pub fn uninterruptible(&self) -> Self {
         Self {
@@ -126,6 +133,26 @@ impl Cluster {
         let reply = self.send(endpoint, path, body).await?;
         self.wait(&reply["task"]).await?;
         Ok(reply)
+    }
+
+    /// Asks a guest to shut down. Only a `timeout` in seconds allows a power-off.
+    pub async fn shut_down(&self, vm: &str, timeout: Option<u64>) -> Result<()> {
+        let (path, timeout) = ([vm], timeout.map(|it| it.to_string()));
+        let query = Vec::from_iter(timeout.as_deref().map(|it| ("timeout", it)));
+        let reply = self.request(&endpoints::vm_stop.info, &path, &query, None);
+        self.wait(&reply.await?["task"]).await
+    }
+
+    /// The effects of a request that need consent. Empty if the cluster does not say.
+    pub async fn risks(&self, endpoint: &Info, parameters: Value, body: &Value) -> Vec<String> {
+        let request =
+            json!({"operation": endpoint.name, "parameters": parameters, "body": body.to_string()});
+        let body = json!({"requests": [request]});
+        let cost = self.send(&endpoints::dry_run.info, &[], &body).await;
+        let cost = cost.unwrap_or_default();
+        let effects = items(&cost["effects"]).iter();
+        let risks = effects.filter(|it| it["needs_consent"] == true);
+        risks.map(|it| text(&it["message"]).to_owned()).collect()
     }
 
     pub async fn wait(&self, task: &Value) -> Result<()> {

@@ -35,6 +35,16 @@ impl Error {
         }
     }
 
+    /// The cluster's more specific code.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Api(ClientError::Refused { error, .. } | ClientError::TaskFailed(error)) => {
+                error.reason.as_deref()
+            }
+            _ => None,
+        }
+    }
+
     /// Adds what the user can do in Terraform about the error.
     pub fn advise(self, advice: impl Into<String>) -> Self {
         Self::Advised {

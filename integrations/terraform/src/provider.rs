@@ -18,7 +18,7 @@ use crate::protocol::{
     ImportResponse, PlanResponse, SEVERITY_ERROR, SEVERITY_WARNING, SchemaResponse,
     ServerCapabilities, Step, UpgradeRequest, ValueRequest, ValueResponse,
 };
-use crate::resources::{self, Definition, Plan, Resource};
+use crate::resources::{self, ACCEPT_RISK, Definition, Plan, Resource};
 use crate::schema::{self, Attribute, conform};
 use crate::value::{decode, encode, fill, given, text};
 use crate::{plan, replace};
@@ -193,7 +193,8 @@ impl Provider {
             }
             outcome.map_err(|error| advise_import(error, state))?;
         } else {
-            let outcome = resource.update(cluster, plan).await;
+            let consenting = cluster.accepting_risk(plan.planned["accept_risk"] == true);
+            let outcome = resource.update(&consenting, plan).await;
             // If this read fails too, the prior state stays, and the next refresh corrects it.
             if outcome.is_err()
                 && let Ok(partial) = self.read(resource, &plan.prior, &plan.seen).await
@@ -201,7 +202,10 @@ impl Provider {
             {
                 record(partial);
             }
-            outcome?;
+            outcome.map_err(|error| match error.reason() {
+                Some("risk_not_accepted") => error.advise(ACCEPT_RISK),
+                _ => error,
+            })?;
         }
         let mut state = plan.planned.take();
         let current = resource.read(cluster, text(&state["id"]), &state).await?;

@@ -9,7 +9,7 @@ mod pools;
 mod vm;
 mod volumes;
 
-use api::endpoints;
+use api::endpoints::{self, Info};
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
@@ -17,8 +17,10 @@ use self::noun::Noun;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::replace::Path;
-use crate::schema::{Attribute, id, name, number, project, reference, string};
+use crate::schema::{Attribute, flag, id, name, number, project, reference, string};
 use crate::value::{given, text};
+
+pub const ACCEPT_RISK: &str = "If this is meant, set `accept_risk = true` for one apply.";
 
 pub struct Definition {
     /// The name without the provider's prefix.
@@ -51,6 +53,22 @@ impl Plan {
     pub fn warn_of(&mut self, refusal: &Error) {
         let warning = format!("The apply will fail: {refusal}. {}", refusal.detail());
         self.warnings.push(warning.trim_end().to_owned());
+    }
+
+    /// Announces what a request would need consent for, and whether the apply fails for that.
+    async fn warn_of_risks(
+        &mut self,
+        cluster: &Cluster,
+        endpoint: &Info,
+        parameters: Value,
+        body: &Value,
+    ) {
+        for risk in cluster.risks(endpoint, parameters, body).await {
+            match self.planned["accept_risk"] == true {
+                true => self.warnings.push(format!("Accepted risk: {risk}.")),
+                false => self.warn_of(&Error::Config(risk).advise(ACCEPT_RISK)),
+            }
+        }
     }
 }
 
@@ -187,6 +205,11 @@ async fn follow_project(
             .await?;
     }
     Ok(())
+}
+
+fn accept_risk() -> Attribute {
+    let doc = "Allow a change that ends a VM's high availability, scheduled backups or encryption.";
+    flag("accept_risk", doc).optional().unmapped().remembered()
 }
 
 /// The host of an object, which only its creation can choose.

@@ -3,6 +3,7 @@
 use api::endpoints;
 use serde_json::Value;
 
+use super::accept_risk;
 use super::noun::Noun;
 use crate::schema::{Kind, flag, id, name, number, object, reference, set, string};
 
@@ -72,6 +73,7 @@ pub fn schedule() -> Noun {
         )
         .chosen(),
         flag("paused", "Run no backups."),
+        accept_risk(),
     ];
     let doc = "Backs up VMs regularly. Deleting a schedule keeps its backups.";
     Noun {

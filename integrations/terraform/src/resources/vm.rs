@@ -54,8 +54,10 @@ impl Resource for Vm {
             "`windows` requires `template_id`"
         } else if given(&config["windows"]).is_some() && given(&config["cloud_init"]).is_some() {
             "set either `windows` or `cloud_init`"
+        } else if (config["shutdown_timeout_seconds"].as_i64()).is_some_and(i64::is_negative) {
+            "`shutdown_timeout_seconds` must not be negative"
         } else {
-            return Ok(());
+            return volumes::validate_place(&config["boot_disk"]);
         };
         Err(Error::Config(problem.to_owned()))
     }
@@ -66,6 +68,7 @@ impl Resource for Vm {
         }
         let (config, prior, planned) = (&plan.config, &plan.prior, &mut plan.planned);
         disks::plan(config, prior, planned);
+        volumes::plan_place(&config["boot_disk"], &mut planned["boot_disk"]);
         devices::plan_nics(config, prior, planned);
         // The default only keeps a VM running. It does not start one that was stopped on purpose.
         let was_down = matches!(text(&plan.seen["applied_power"]), "stopped" | "suspended");
@@ -172,6 +175,8 @@ impl Resource for Vm {
     }
 
     async fn create(&self, cluster: &Cluster, state: &mut Value) -> Result<()> {
+        // A new VM has no protection to lose, although its disks are attached in several steps.
+        let cluster = &cluster.accepting_risk(true);
         match given(&state["template_id"]) {
             Some(_) => deploy(cluster, state).await?,
             None => create_from_parts(cluster, state).await?,
@@ -222,16 +227,17 @@ impl Resource for Vm {
             }
         }
         if let Some(vm) = found(cluster.get(&endpoints::vm_get.info, &[id]).await)? {
-            // The other volumes outlive the VM, so the guest gets time to flush them.
-            let has_others =
-                (items(&vm["disks"]).iter()).any(|it| !own.contains(&text(&it["volume"])));
-            let endpoint = match power(&vm) {
-                "running" if has_others => Some(&endpoints::vm_stop.info),
-                "stopped" => None,
-                _ => Some(&endpoints::vm_kill.info),
-            };
-            if let Some(endpoint) = endpoint {
-                cluster.change(endpoint, &[id], &Value::Null).await?;
+            // A guest must flush what outlives the VM. If nothing does, it need not be asked.
+            let has_others = (items(&vm["disks"]).iter())
+                .any(|it| !own.contains(&text(&it["volume"])))
+                || ["folders", "passthrough"]
+                    .iter()
+                    .any(|it| !items(&vm[it]).is_empty());
+            if has_others {
+                update::set_power(cluster, id, "stopped", prior).await?;
+            } else if power(&vm) != "stopped" {
+                let kill = &endpoints::vm_kill.info;
+                cluster.change(kill, &[id], &Value::Null).await?;
             }
         }
         for volume in &own {
@@ -306,6 +312,7 @@ async fn deploy(cluster: &Cluster, state: &mut Value) -> Result<()> {
     let fields = [
         ("host", &host),
         ("pool", &disk["pool_id"]),
+        ("local", &disk["local"]),
         ("clone", &disk["clone"]),
         ("disk_size", &disk["size_mib"]),
     ];

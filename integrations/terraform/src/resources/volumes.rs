@@ -7,13 +7,13 @@ use api::endpoints;
 use async_trait::async_trait;
 use serde_json::{Value, json};
 
-use super::{Definition, Plan, Resource, changes, first_host, follow_project, vm};
+use super::{Definition, Plan, Resource, accept_risk, changes, first_host, follow_project, vm};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result, found};
 use crate::schema::{
     Attribute, flag, from_reply, id, name, number, project, reference, string, to_request,
 };
-use crate::value::{given, text};
+use crate::value::{given, is_unknown, text, unknown};
 
 const MIB: u64 = 1 << 20;
 
@@ -27,9 +27,15 @@ pub fn storage() -> Vec<Attribute> {
         .chosen(),
         reference(
             "pool_id",
-            "The pool. A change moves the data. Default: local storage.",
+            "The pool. A change moves the data. Default: chosen by the cluster, and then kept.",
         )
         .chosen(),
+        flag(
+            "local",
+            "Use the host's local storage, which has no HA. Data in a pool is moved there.",
+        )
+        .optional()
+        .remembered(),
         flag(
             "encrypted",
             "Whether the data is encrypted. A change rewrites it. Default: by policy.",
@@ -44,6 +50,36 @@ pub fn storage() -> Vec<Attribute> {
             .chosen()
             .replaces(),
     ]
+}
+
+pub fn validate_place(config: &Value) -> Result<()> {
+    match config["local"] == true && !config["pool_id"].is_null() {
+        true => Err(Error::Config("set either `pool_id` or `local`".to_owned())),
+        false => Ok(()),
+    }
+}
+
+/// Plans `local` as the absence of a pool, so that a volume that is in a pool shows as a change.
+pub fn plan_place(config: &Value, planned: &mut Value) {
+    if config["local"] == true {
+        planned["pool_id"] = Value::Null;
+    } else if is_unknown(&config["local"]) && config["pool_id"].is_null() {
+        planned["pool_id"] = unknown();
+    }
+}
+
+/// Warns if a planned move needs consent. `prior` and `planned` have the attributes of [`storage`].
+pub async fn preview_move(
+    cluster: &Cluster,
+    plan: &mut Plan,
+    id: &Value,
+    [prior, planned]: [&Value; 2],
+) {
+    if changes("pool_id", prior, planned) {
+        let (endpoint, body) = (&endpoints::volume_move, json!({"pool": planned["pool_id"]}));
+        plan.warn_of_risks(cluster, &endpoint.info, json!({"volume": id}), &body)
+            .await;
+    }
 }
 
 /// Refuses a smaller size, since the only way to apply it is to destroy the data.
@@ -155,6 +191,7 @@ impl Volume {
             project(),
             first_host().unmapped().creation_only(),
             flag("detach_on_destroy", detach).unmapped().remembered(),
+            accept_risk(),
         ];
         Self(Definition {
             name: "volume",
@@ -168,6 +205,18 @@ impl Volume {
 impl Resource for Volume {
     fn definition(&self) -> &Definition {
         &self.0
+    }
+
+    fn validate(&self, config: &Value) -> Result<()> {
+        validate_place(config)
+    }
+
+    async fn plan(&self, cluster: &Cluster, plan: &mut Plan) {
+        plan_place(&plan.config, &mut plan.planned);
+        if !plan.creates() && !cluster.run.is_applying() {
+            let (prior, planned) = (plan.prior.clone(), plan.planned.clone());
+            preview_move(cluster, plan, &prior["id"], [&prior, &planned]).await;
+        }
     }
 
     fn check(&self, plan: &Plan) -> Result<()> {

@@ -5,7 +5,7 @@
 use api::endpoints;
 use serde_json::Value;
 
-use crate::resources::volumes;
+use crate::resources::{accept_risk, volumes};
 use crate::schema::{
     Attribute, Kind, attribute, flag, id, list, name, number, object, objects, project, reference,
     set, string,
@@ -289,6 +289,8 @@ pub fn nic() -> Vec<Attribute> {
 pub fn all() -> Vec<Attribute> {
     let boot_doc = "The first disk. It is created and destroyed with the VM.";
     let restart_doc = "Allow a shutdown for changes that a running VM cannot take.";
+    let shutdown_doc = "The seconds after which `power` and a destroy power off a guest that has \
+                        not shut down. 0 waits without a limit. Default: fail after 240 seconds.";
     let wait_doc = "How long an apply waits for the first address of a running VM.";
     let guestinfo_doc = "Values that every process in the guest can read. Other keys are kept.";
     let own = vec![
@@ -308,6 +310,10 @@ pub fn all() -> Vec<Attribute> {
             .unmapped()
             .secret(),
         flag("allow_restart", restart_doc).unmapped().remembered(),
+        number("shutdown_timeout_seconds", shutdown_doc)
+            .unmapped()
+            .remembered(),
+        accept_risk(),
         number("wait_for_address_seconds", wait_doc)
             .default(0)
             .unmapped()

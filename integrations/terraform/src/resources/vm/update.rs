@@ -9,9 +9,11 @@ use super::{desired, guestinfo, power, wait_for_address};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::resources::{Plan, changes, follow_project, images, volumes};
-use crate::value::{is_known, is_unknown, items, text};
+use crate::value::{given, is_known, is_unknown, items, text};
 
 const ALLOW_RESTART: &str = "Set `allow_restart = true`, or `power = \"stopped\"`.";
+const FORCE_SHUTDOWN: &str = "Shut it down from inside the guest. To accept the loss of unwritten \
+                              data, use `lqx vm power-off`, or apply `shutdown_timeout_seconds`.";
 
 /// Warns of a restart and of a new run of cloud-init, which the host's dry run reports.
 pub async fn preview(cluster: &Cluster, plan: &mut Plan) {
@@ -27,6 +29,13 @@ pub async fn preview(cluster: &Cluster, plan: &mut Plan) {
                 "The changes to VM {name} could not be checked in advance: {error}."
             )),
         }
+    }
+    let (prior, planned) = (
+        plan.prior["boot_disk"].clone(),
+        plan.planned["boot_disk"].clone(),
+    );
+    if given(&planned).is_some() {
+        volumes::preview_move(cluster, plan, &prior["volume_id"], [&prior, &planned]).await;
     }
     let stays_up = plan.prior["power"] != "stopped" && plan.planned["power"] != "stopped";
     let may_restart = plan.planned["allow_restart"] != false;
@@ -65,15 +74,22 @@ pub async fn preview(cluster: &Cluster, plan: &mut Plan) {
     }
 }
 
-/// The host's reply, or null if the configuration stays as it is.
-async fn dry_run(cluster: &Cluster, plan: &Plan) -> Result<Value> {
-    let id = text(&plan.prior["id"]);
-    let Some(mut request) = desired::request(plan, &get(cluster, id).await?)? else {
+/// The host's reply, or null if the configuration stays as it is. Also warns of risks.
+async fn dry_run(cluster: &Cluster, plan: &mut Plan) -> Result<Value> {
+    let (endpoint, id) = (
+        &endpoints::vm_apply.info,
+        text(&plan.prior["id"]).to_owned(),
+    );
+    let Some(mut request) = desired::request(plan, &get(cluster, &id).await?)? else {
         return Ok(Value::Null);
     };
+    // A request that is refused for its restart would have no effects.
+    let mut restarting = request.clone();
+    restarting["allow_restart"] = true.into();
+    plan.warn_of_risks(cluster, endpoint, json!({"vm": id}), &restarting)
+        .await;
     request["dry_run"] = true.into();
-    let path = [id];
-    (cluster.send(&endpoints::vm_apply.info, &path, &request)).await
+    cluster.send(endpoint, &[&id], &request).await
 }
 
 pub async fn apply(cluster: &Cluster, plan: &Plan) -> Result<()> {
@@ -87,7 +103,7 @@ pub async fn apply(cluster: &Cluster, plan: &Plan) -> Result<()> {
         cluster.send(endpoint, &path, &update).await?;
     }
     if wanted == "stopped" || (wanted == "running" && power(&vm) == "suspended") {
-        set_power(cluster, id, wanted).await?;
+        set_power(cluster, id, wanted, planned).await?;
     }
     if let Some(request) = request {
         let may_restart = planned["allow_restart"] == true;
@@ -96,7 +112,7 @@ pub async fn apply(cluster: &Cluster, plan: &Plan) -> Result<()> {
         images::delete_superseded(cluster).await;
     }
     place(cluster, id, prior, planned).await?;
-    set_power(cluster, id, wanted).await?;
+    set_power(cluster, id, wanted, planned).await?;
     match planned["wait_for_address_seconds"].as_u64() {
         Some(seconds @ 1..) if wanted == "running" && is_unknown(&planned["addresses"]) => {
             wait_for_address(cluster, id, seconds).await
@@ -119,7 +135,7 @@ async fn configure(cluster: &Cluster, id: &str, mut body: Value, may_restart: bo
         && refusal == Some(ErrorCode::WrongPhase)
         && power(&get(cluster, id).await?) == "suspended"
     {
-        set_power(cluster, id, "running").await?;
+        set_power(cluster, id, "running", &Value::Null).await?;
         return cluster.change(endpoint, &path, &body).await.map(drop);
     }
     outcome.map(drop)
@@ -134,7 +150,8 @@ fn advise(error: Error, is_restart_forbidden: bool) -> Error {
     error
 }
 
-async fn set_power(cluster: &Cluster, id: &str, wanted: &str) -> Result<()> {
+/// `state` has the attributes that allow a power-off.
+pub async fn set_power(cluster: &Cluster, id: &str, wanted: &str, state: &Value) -> Result<()> {
     let (current, path) = (power(&get(cluster, id).await?), [id]);
     if current == wanted {
         return Ok(());
@@ -144,13 +161,21 @@ async fn set_power(cluster: &Cluster, id: &str, wanted: &str) -> Result<()> {
         let start = &endpoints::vm_start.info;
         cluster.change(start, &path, &Value::Null).await?;
     }
-    let endpoint = match wanted {
-        "stopped" => &endpoints::vm_stop.info,
-        "suspended" => &endpoints::vm_suspend.info,
-        _ => return Ok(()),
-    };
-    cluster.change(endpoint, &path, &Value::Null).await?;
-    Ok(())
+    match wanted {
+        "stopped" => {
+            let timeout = state["shutdown_timeout_seconds"].as_u64();
+            let outcome = cluster.shut_down(id, timeout).await;
+            outcome.map_err(|error| match error.reason() {
+                Some("shutdown_ignored") => error.advise(FORCE_SHUTDOWN),
+                _ => error,
+            })
+        }
+        "suspended" => {
+            let suspend = &endpoints::vm_suspend.info;
+            cluster.change(suspend, &path, &Value::Null).await.map(drop)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Changes the boot disk's pool and size, the host and the project.
