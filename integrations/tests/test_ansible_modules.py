@@ -518,3 +518,79 @@ def test_guestinfo_is_set_and_removed(tasks):
     vm = tasks.converge("vm", name="tools", guestinfo={"userdata": None})["vm"]
     assert vm["guestinfo_keys"] == ["metadata"]
     tasks.refused("invalid", "vm", name="tools", guestinfo={"port": 8080})
+
+
+def test_a_disk_stays_where_it_is_unless_the_task_names_a_place(tasks):
+    nas = tasks.api.get("pools", "nas")["id"]
+
+    def pool(volume):
+        return tasks.api.get("volumes", volume).get("pool")
+
+    for local, expected in [(None, nas), (False, nas), (True, None)]:
+        name = f"placed-{local}".lower()
+        tasks.converge("volume", name=name, size="8M", local=local)
+        assert not tasks.changed("volume", name=name, size="8M") and pool(name) == expected
+        for source in [SMALL | {"disk_size": "8M"}, {"template": "debian"}]:
+            options = source | {"name": f"{name}-{len(source)}"}
+            vm = tasks.converge("vm", local=local, **options)["vm"]
+            assert not tasks.changed("vm", **options) and pool(vm["disks"][0]["volume"]) == expected
+
+    tasks.converge("volume", name="placed-none", local=True)
+    assert pool("placed-none") is None
+    for module in ("volume", "vm"):
+        tasks.refused("invalid", module, name="placed-both", pool="nas", local=True)
+
+
+def test_a_plain_disk_for_an_encrypted_vm_needs_accept_risk(tasks, cluster):
+    if not (cluster.home / "cluster.keys").exists():
+        cluster.run("lqx encryption init cluster.keys")
+    tasks.add_volumes("plain-first", "plain-later")
+    options = SMALL | {"disk_size": "8M", "encrypted": True}
+    tasks.converge("vm", name="mixed", volumes=["plain-first"], **options)
+
+    tasks.converge("vm", name="sealed", **options)
+    result = tasks.refused("consent_required", "vm", name="sealed", volumes=["plain-later"])
+    assert "accept_risk: true" in result["msg"] and tasks.disks("sealed") == ["sealed-boot"]
+    tasks.converge("vm", name="sealed", volumes=["plain-later"], accept_risk=True)
+
+
+def test_a_revert_restores_the_hardware_unless_the_task_keeps_it(tasks):
+    tasks.changed("vm", name="reverted", disk_size="8M", **SMALL)
+    tasks.changed("vm_snapshot", vm="reverted", name="small")
+    tasks.changed("vm", name="reverted", memory="128M")
+    for hardware, memory in [(False, 128), (None, 64)]:
+        options = {"vm": "reverted", "name": "small", "state": "reverted", "hardware": hardware}
+        assert tasks.changed("vm_snapshot", **options)
+        assert tasks.api.get("vms", "reverted")["memory"] == memory
+
+
+def test_only_a_shutdown_timeout_allows_a_power_off(tasks, before_writes):
+    for options, expected in [
+        ({"power": "stopped"}, "stop"),
+        ({"power": "stopped", "shutdown_timeout": 30}, "stop?timeout=30"),
+        ({"state": "absent"}, "stop"),
+        ({"state": "absent", "shutdown_timeout": 30}, "stop?timeout=30"),
+    ]:
+        tasks.changed("vm", name="asked", power="running", **SMALL)
+        targets = []
+        with before_writes(targets.append):
+            assert tasks.changed("vm", name="asked", **options)
+        assert targets[0].rpartition("/")[2] == expected
+
+
+def test_an_ignored_shutdown_fails_the_task_and_deletes_nothing(tasks, client, monkeypatch):
+    # Simulated guests stop at once, so this test scripts the shutdown's task.
+    tasks.changed("vm", name="deaf", power="running", **SMALL)
+    error = {"code": "wrong_phase", "reason": "shutdown_ignored", "message": "it runs", "hint": ""}
+    request = client.Api.request
+
+    def send(api, method, target, body=None):
+        if target.endswith("/stop"):
+            return {"task": "ignored"}
+        if target.startswith("/tasks/ignored"):
+            return {"phase": {"failed": {"error": error}}}
+        return request(api, method, target, body)
+
+    monkeypatch.setattr(client.Api, "request", send)
+    assert "`force`" in tasks.refused("wrong_phase", "vm", name="deaf", state="absent")["msg"]
+    assert tasks.api.get("vms", "deaf")["phase"] == "running"

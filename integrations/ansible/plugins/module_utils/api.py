@@ -20,6 +20,12 @@ RETRY_SECONDS = 30
 TRANSIENT = ("timeout", "unavailable")
 # All forks of a play share one user's rate limit, so a request can lose many turns.
 RATE_LIMIT_SECONDS = 600
+# By an error's reason. The cluster's own hints name the options of `lqx`.
+HINTS = {
+    "risk_not_accepted": "if this is meant, set `accept_risk: true`",
+    "shutdown_ignored": "shut it down from inside the guest, or accept the loss of unwritten data "
+    "with `force` of the module `vm_power`",
+}
 
 
 class ApiError(Exception):
@@ -29,6 +35,10 @@ class ApiError(Exception):
         super().__init__(f"{message} ({hint})" if hint else message)
         self.code = code
         self.retry_after = retry_after
+
+
+def hint_of(error: Json) -> str:
+    return str(HINTS.get(error.get("reason", ""), error.get("hint", "")))
 
 
 def path(*parts: str) -> str:
@@ -62,6 +72,10 @@ class Api:
         self.project = project
         self.timeout = timeout
 
+    def accept_risk(self) -> None:
+        """Lets all later requests end a protection."""
+        self._headers["lqx-accept-risk"] = "1"
+
     def get(self, *parts: str) -> Json:
         return self.request("GET", path(*parts))
 
@@ -87,7 +101,7 @@ class Api:
                 return
             if isinstance(phase, dict) and "failed" in phase:
                 error = phase["failed"]["error"]
-                raise ApiError(error["code"], error["message"], error["hint"])
+                raise ApiError(error["code"], error["message"], hint_of(error))
             if state.get("ended_at"):
                 raise ApiError("unknown", f"task {task} ended as {phase}", "update this collection")
             if time.monotonic() >= deadline:
@@ -145,6 +159,5 @@ class Api:
             message = reply.get("message", f"unexpected status {response.status}")
             seconds = response.getheader("Retry-After", "")
             retry_after = int(seconds) if seconds.isdecimal() else 0
-            code, hint = reply.get("code", "unknown"), reply.get("hint", "")
-            raise ApiError(code, message, hint, retry_after)
+            raise ApiError(reply.get("code", "unknown"), message, hint_of(reply), retry_after)
         return reply

@@ -35,6 +35,8 @@ def wait_for_shutdown(run: Run, vm: Json) -> str:
 def set_power(
     run: Run, vm: Json, wanted: str, force: bool = False, shutdown_timeout: int | None = None
 ) -> None:
+    """Cuts a guest's power only with `force`, or after a `shutdown_timeout` other than 0."""
+
     def post(action: str) -> None:
         timed = action in ("stop", "reboot") and shutdown_timeout is not None
         query = f"?timeout={shutdown_timeout}" if timed else ""

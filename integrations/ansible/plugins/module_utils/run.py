@@ -10,6 +10,7 @@ from ansible.module_utils.basic import AnsibleModule, env_fallback
 from .api import Api, ApiError, Json, path
 
 STATE = {"choices": ["present", "absent"], "default": "present"}
+ACCEPT_RISK = {"type": "bool", "default": False}
 CONNECTION = {
     "address": {"required": True, "fallback": (env_fallback, ["LQX_ADDRESS"])},
     "token": {"required": True, "no_log": True, "fallback": (env_fallback, ["LQX_TOKEN"])},
@@ -26,6 +27,8 @@ class Run:
         self.params: Json = dict(module.params)
         self.check_mode: bool = module.check_mode
         self.api = Api(*(self.params[name] for name in CONNECTION))
+        if self.params.get("accept_risk"):
+            self.api.accept_risk()
         self.warn: Callable[[str], None] = module.warn
         self.changed = False
         self.diff: dict[str, Json] = {"before": {}, "after": {}}

@@ -11,6 +11,12 @@ from .sizes import MIB, mib
 NAME_MAX = 63
 
 
+def check_place(options: Json) -> None:
+    # `mutually_exclusive` would also refuse `local: false`.
+    if options["local"] and options["pool"]:
+        raise ApiError("invalid", "set either `pool` or `local`")
+
+
 def create_volume(
     run: Run, name: str, size: int | None, host: str | None, for_vm: str | None = None
 ) -> None:
@@ -21,15 +27,17 @@ def create_volume(
         found = run.existing("images", image) or {"size_bytes": MIB}
         size = -(-(found.get("virtual_bytes") or found["size_bytes"]) // MIB)
     request = given(name=name, size=size, from_image=image, pool=pool, host=host, for_vm=for_vm)
-    run.change("POST", "/volumes", request | given(encrypted=run.params["encrypted"] or None))
+    flags = given(**{flag: run.params[flag] or None for flag in ("encrypted", "local")})
+    run.change("POST", "/volumes", request | flags)
 
 
 def move_volume(run: Run, volume: Json, pool: str | None = None) -> None:
-    """Gives a volume the wanted pool and encryption with at most one copy."""
-    current = {"pool": volume.get("pool"), "encrypted": volume.get("encrypted", False)}
+    """Gives a volume its pool and encryption with at most one copy. `""` is local storage."""
+    current = {"pool": volume.get("pool") or "", "encrypted": volume.get("encrypted", False)}
     if changes := run.changes(current, {"pool": pool, "encrypted": run.params["encrypted"]}):
-        request = given(pool=current["pool"]) | changes
-        run.change("POST", path("volumes", volume["id"], "move"), request)
+        request = {"pool": current["pool"]} | changes
+        request["pool"] = request["pool"] or None
+        run.change("POST", path("volumes", volume["id"], "move"), given(**request))
 
 
 def boot_volume(run: Run, vm: Json) -> tuple[str, Json | None]:

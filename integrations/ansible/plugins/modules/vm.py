@@ -7,10 +7,16 @@ import contextlib
 
 from ..module_utils.api import ApiError, Json, path
 from ..module_utils.power import set_power
-from ..module_utils.run import STATE, Run, given, run
+from ..module_utils.run import ACCEPT_RISK, STATE, Run, given, run
 from ..module_utils.sizes import mib
 from ..module_utils.vm_apply import apply, configure, desired_volumes, settings
-from ..module_utils.volumes import boot_volume, create_boot_volume, move_volume, usable_pools
+from ..module_utils.volumes import (
+    boot_volume,
+    check_place,
+    create_boot_volume,
+    move_volume,
+    usable_pools,
+)
 
 DOCUMENTATION = """
 module: vm
@@ -47,10 +53,22 @@ options:
   allow_restart:
     description:
       - Shut a running VM down and start it again if a change needs that.
-      - The guest has 60 seconds to shut down.
+      - If the guest has not shut down after 240 seconds, the task fails and the VM keeps running.
     type: bool
     default: false
     version_added: 0.4.0
+  shutdown_timeout:
+    description:
+      - The seconds after which O(power=stopped) and O(state=absent) power off a guest that has not
+        shut down. V(0) waits without a limit.
+      - By default, the task fails after 240 seconds and the VM keeps running.
+    type: int
+    version_added: 0.7.0
+  accept_risk:
+    description: Allow a change that ends the VM's HA, scheduled backups or encryption.
+    type: bool
+    default: false
+    version_added: 0.7.0
   template:
     description: The template that a new VM is deployed from.
     type: str
@@ -64,8 +82,15 @@ options:
     description: Whether the first disk is encrypted. A change fails while the disk has snapshots.
     type: bool
   pool:
-    description: The pool of a new VM's disks. Defaults to local storage.
+    description:
+      - The pool of a new VM's disks.
+      - Defaults to the only shared pool, or to local storage if there is none. With several shared
+        pools, a new VM with a disk needs O(pool) or O(local).
     type: str
+  local:
+    description: Put a new VM's disks on its host's local storage, which has no HA.
+    type: bool
+    version_added: 0.7.0
   host:
     description: The host of a new VM. By default, the cluster chooses.
     type: str
@@ -252,11 +277,14 @@ OPTIONS = {
     "deletion_protection": {"type": "bool"},
     "delete_volumes": {"type": "bool", "default": False},
     "allow_restart": {"type": "bool", "default": False},
+    "shutdown_timeout": {"type": "int"},
+    "accept_risk": ACCEPT_RISK,
     "template": {},
     "image": {},
     "disk_size": {},
     "encrypted": {"type": "bool"},
     "pool": {},
+    "local": {"type": "bool"},
     "host": {},
     "vcpus": {"type": "int"},
     "memory": {},
@@ -329,7 +357,8 @@ def create(task: Run) -> None:
         name=options["name"], host=required_host(task), cloud_init=seed(options["cloud_init"])
     )
     if options["template"] is not None:
-        request |= given(pool=options["pool"], disk_size=size, settings=fields)
+        request |= given(pool=options["pool"], local=options["local"] or None)
+        request |= given(disk_size=size, settings=fields)
         reply = task.change("POST", path("templates", options["template"], "deploy"), request)
         for made in reply.get("vms", []):
             for copy in made["tasks"]:
@@ -392,7 +421,7 @@ def update(task: Run, vm: Json) -> list[Json]:
     if first and size and size < first["size"]:
         raise ApiError("invalid", f"the first disk has {first['size']} MiB and cannot shrink")
     if power == "stopped":
-        set_power(task, vm, power)
+        set_power(task, vm, power, shutdown_timeout=task.params["shutdown_timeout"])
     set_guestinfo(task, vm)
     changes = configure(task, vm["id"])
     if first:
@@ -423,7 +452,9 @@ def delete(task: Run, vm: Json) -> None:
     read_only = [disk["volume"] for disk in disks if disk["read_only"]]
     own = [it for it in read_only if vm["phase"] != "deleting" and is_only_for(task, vm, it)]
     task.differs("deleted_volumes", [], writable + own)
-    set_power(task, vm, "stopped", force=with_volumes)
+    # A guest must flush what outlives the VM. If nothing does, it need not be asked.
+    force = with_volumes and not (vm.get("folders") or vm.get("passthrough"))
+    set_power(task, vm, "stopped", force, task.params["shutdown_timeout"])
     # Each volume is deleted by the request that takes it from the VM, so that an interruption
     # leaves none that the next run cannot find. `volumes=1` covers only the writable ones.
     if own and not task.check_mode:
@@ -437,9 +468,12 @@ def delete(task: Run, vm: Json) -> None:
 
 def work(task: Run) -> Json:
     name, state = task.params["name"], task.params["state"]
+    check_place(task.params)
     vm, changes = task.api.find("vms", name), []
     if task.differs("state", "absent" if vm is None else "present", state):
         if vm is None:
+            # A new VM has no protection to lose, although its disks are attached in several steps.
+            task.api.accept_risk()
             create(task)
         else:
             delete(task, vm)

@@ -30,7 +30,7 @@ options:
   shutdown_timeout:
     description:
       - The seconds after which a guest that has not shut down is powered off. V(0) means never.
-      - The cluster's default is 60.
+      - By default, the task fails after 240 seconds and the VM keeps running.
     type: int
 """
 

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from ..module_utils.api import Json, path
-from ..module_utils.run import Run, given, run
+from ..module_utils.run import ACCEPT_RISK, Run, given, run
 
 DOCUMENTATION = """
 module: vm_snapshot
@@ -36,6 +36,21 @@ options:
   quiesce:
     description: Freeze the guest's file systems. By default, they are frozen if it has an agent.
     type: bool
+  hardware:
+    description:
+      - Whether V(reverted) also restores the virtual hardware. A memory snapshot always does.
+      - By default, it does if the token may configure the VM.
+    type: bool
+    version_added: 0.7.0
+  discard_memory:
+    description: Let V(reverted) ignore the snapshot's memory, so that the guest boots.
+    type: bool
+    version_added: 0.7.0
+  accept_risk:
+    description: Allow a revert that ends a protection of the VM, or endangers its guest.
+    type: bool
+    default: false
+    version_added: 0.7.0
 """
 
 EXAMPLES = """
@@ -53,6 +68,9 @@ OPTIONS = {
     "description": {},
     "memory": {"type": "bool", "default": False},
     "quiesce": {"type": "bool"},
+    "hardware": {"type": "bool"},
+    "discard_memory": {"type": "bool"},
+    "accept_risk": ACCEPT_RISK,
 }
 
 
@@ -72,7 +90,10 @@ def work(task: Run) -> Json:
         elif state == "absent":
             task.change("DELETE", path(*parts))
         else:
-            task.change("POST", path(*parts, "revert"))
+            request = given(
+                hardware=options["hardware"], discard_memory=options["discard_memory"] or None
+            )
+            task.change("POST", path(*parts, "restore"), request)
     elif snapshot and task.differs(
         "description", snapshot.get("description", ""), options["description"]
     ):

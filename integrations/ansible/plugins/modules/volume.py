@@ -4,9 +4,9 @@
 from __future__ import annotations
 
 from ..module_utils.api import ApiError, Json, path
-from ..module_utils.run import STATE, Run, run
+from ..module_utils.run import ACCEPT_RISK, STATE, Run, run
 from ..module_utils.sizes import mib
-from ..module_utils.volumes import create_volume, move_volume, usable_pools
+from ..module_utils.volumes import check_place, create_volume, move_volume, usable_pools
 
 DOCUMENTATION = """
 module: volume
@@ -28,8 +28,20 @@ options:
     description: A size such as V(20G). A volume can only grow. Defaults to the image's size.
     type: str
   pool:
-    description: The pool. An existing volume is moved to it. Defaults to local storage.
+    description:
+      - The pool. An existing volume is moved to it.
+      - A new volume defaults to the only shared pool, or to local storage if there is none. With
+        several shared pools, it needs O(pool) or O(local).
     type: str
+  local:
+    description: Use a host's local storage, which has no HA. An existing volume is moved there.
+    type: bool
+    version_added: 0.7.0
+  accept_risk:
+    description: Allow a move that ends the high availability of the volume's VM.
+    type: bool
+    default: false
+    version_added: 0.7.0
   encrypted:
     description: Whether the volume is encrypted. A change fails while the volume has snapshots.
     type: bool
@@ -37,7 +49,7 @@ options:
     description: The disk image that a new volume is a copy of.
     type: str
   host:
-    description: The host for a new volume on local storage.
+    description: The host that creates a new volume, and stores it if it is local.
     type: str
 """
 
@@ -54,6 +66,8 @@ OPTIONS = {
     "state": STATE,
     "size": {},
     "pool": {},
+    "local": {"type": "bool"},
+    "accept_risk": ACCEPT_RISK,
     "encrypted": {"type": "bool"},
     "image": {},
     "host": {},
@@ -69,6 +83,7 @@ def pool_id(task: Run, name: str) -> str | None:
 
 def work(task: Run) -> Json:
     options = task.params
+    check_place(options)
     name, size = options["name"], mib(options["size"])
     volume = task.api.find("volumes", name)
     if task.differs("state", "absent" if volume is None else "present", options["state"]):
@@ -81,7 +96,8 @@ def work(task: Run) -> Json:
             raise ApiError("not_ready", f"volume {name} has failed", "delete it and run again")
         if size is not None and size < volume["size"]:
             raise ApiError("invalid", f"volume {name} has {volume['size']} MiB and cannot shrink")
-        move_volume(task, volume, options["pool"] and pool_id(task, options["pool"]))
+        pool = pool_id(task, options["pool"]) if options["pool"] else None
+        move_volume(task, volume, "" if options["local"] else pool)
         if task.differs("size", volume["size"], size):
             task.change("PATCH", path("volumes", volume["id"]), {"size": size})
     return {"volume": task.api.find("volumes", name)}

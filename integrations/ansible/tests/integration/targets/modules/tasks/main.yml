@@ -86,7 +86,7 @@
         - module: volume
           options: {name: data, state: absent}
         - module: volume
-          options: {name: local, size: 8M, host: dev-2}
+          options: {name: local, size: 8M, local: true, host: dev-2}
         - module: vm
           options: {name: clone, template: debian, volumes: [local], power: running}
           expect: {phase: running}
