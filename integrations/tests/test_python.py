@@ -61,6 +61,29 @@ def test_the_manual_and_the_helpers(cluster):
         limiquantix.wait(client, operation("images", "image_pull").sync(client=client, body=body))
 
 
+def test_the_cluster_chooses_the_pool_and_a_risk_needs_consent(cluster):
+    import limiquantix
+    from limiquantix.models import DiskSpec, VolumeCreate
+
+    cluster.add_pool_and_template()
+    cluster.run("lqx encryption init cluster.keys")
+    cluster.run("lqx vm create sealed --memory 64M --disk-size 8M --encrypted")
+    client = limiquantix.connect()
+    for name, options in [("far", {}), ("near", {"local": True})]:
+        body = VolumeCreate(name=name, size=8, **options)
+        limiquantix.wait(
+            client, operation("volumes", "volume_create").sync(client=client, body=body)
+        )
+    assert cluster.show("volume", "far")["pool"] and not cluster.show("volume", "near").get("pool")
+
+    add, disk = operation("vms", "vm_disk_add").sync, DiskSpec(volume="far")
+    with pytest.raises(limiquantix.Refused, match="unencrypted") as refused:
+        add("sealed", client=client, body=disk)
+    assert refused.value.code == "consent_required"
+    limiquantix.wait(client, add("sealed", client=client, body=disk, lqx_accept_risk="1"))
+    assert len(cluster.show("vm", "sealed")["disks"]) == 2
+
+
 def test_a_server_that_only_shows_the_ca_is_refused(cluster):
     import ssl
     import threading
