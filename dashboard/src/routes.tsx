@@ -2,10 +2,8 @@ import { lazy } from "react";
 import { Route, Switch } from "wouter";
 import { ImagesPage } from "~/pages/ImagesPage";
 import { NotFoundPage } from "~/pages/NotFoundPage";
-import { ResourcePoolsPage } from "~/pages/ResourcePoolsPage";
 import { TasksPage } from "~/pages/TasksPage";
 import { TimelinePage } from "~/pages/TimelinePage";
-import { UsersPage } from "~/pages/UsersPage";
 import { NetworksPage } from "~/pages/networks/NetworksPage";
 import { OverviewPage } from "~/pages/overview/OverviewPage";
 import { ProjectPage } from "~/pages/projects/ProjectPage";
@@ -80,6 +78,10 @@ const TemplatesPage = lazy(async () => ({
   default: (await import("~/pages/TemplatesPage")).TemplatesPage,
 }));
 const TokensPage = lazy(async () => ({ default: (await import("~/pages/TokensPage")).TokensPage }));
+const UsersPage = lazy(async () => ({ default: (await import("~/pages/UsersPage")).UsersPage }));
+const ResourcePoolsPage = lazy(async () => ({
+  default: (await import("~/pages/ResourcePoolsPage")).ResourcePoolsPage,
+}));
 const VmCreatePage = lazy(async () => ({
   default: (await import("~/pages/vm-create/VmCreatePage")).VmCreatePage,
 }));

@@ -1,5 +1,6 @@
 import { expect, test } from "@playwright/test";
 import { apiIn } from "./client";
+import { answerQuestions, questions } from "./consent";
 
 const realFetch = globalThis.fetch;
 test.afterEach(() => {
@@ -43,4 +44,25 @@ test("a write whose reply is lost is sent again with the same idempotency key", 
   };
   await write();
   expect(keys).toEqual([expect.any(String), keys[0]]);
+});
+
+test("only the requests whose risk the user has accepted are repeated", async () => {
+  const sent: (string | null)[] = [];
+  globalThis.fetch = (_url, request) => {
+    const consent = new Headers(request?.headers).get("Lqx-Accept-Risk");
+    sent.push(consent);
+    if (consent) return Promise.resolve(new Response(null, { status: 204 }));
+    const error = { code: "consent_required", reason: "risk_not_accepted", message: "a", hint: "" };
+    return Promise.resolve(Response.json(error, { status: 409 }));
+  };
+  const accepted = write();
+  await expect.poll(questions.get).toHaveLength(1);
+  const seen = questions.get();
+  const declined = write();
+  await expect.poll(questions.get).toHaveLength(2);
+  answerQuestions(seen, true);
+  await accepted;
+  answerQuestions(questions.get(), false);
+  await expect(declined).rejects.toMatchObject({ hint: "The change was not made." });
+  expect(sent).toEqual([null, null, "1"]);
 });

@@ -1,5 +1,6 @@
 import { endpoints } from "~/api/generated/endpoints";
-import { RequestError } from "./errors";
+import { askConsent } from "./consent";
+import { needsConsent, RequestError } from "./errors";
 import { type Arguments, buildRequest, type Operation, type Output } from "./operations";
 import { selectedProject } from "./project";
 
@@ -33,11 +34,25 @@ export function apiResponse<O extends Operation>(operation: O, ...[input]: Argum
   return send(selectedProject(), operation, input);
 }
 
+/** Repeats a request that would end a protection or endanger a guest, if the user accepts that. */
 async function send(project: string | undefined, operation: Operation, input: unknown) {
+  try {
+    return await sendOnce(project, operation, input, new Headers());
+  } catch (error) {
+    if (!needsConsent(error) || !(await askConsent(error.message))) throw error;
+    return sendOnce(project, operation, input, new Headers({ "Lqx-Accept-Risk": "1" }));
+  }
+}
+
+async function sendOnce(
+  project: string | undefined,
+  operation: Operation,
+  input: unknown,
+  headers: Headers,
+) {
   // A follower can lag behind a write that it forwarded. `at_least` makes the read wait.
   const at_least = endpoints[operation].replicated && revision > 0 ? revision : undefined;
   const { url, method, body } = buildRequest(operation, { ...(input as object), at_least });
-  const headers = new Headers();
   if (body) headers.set("Content-Type", "application/json");
   // Grants are listed with their scope, and the header would hide those on the cluster.
   if (project && operation !== "grant_list") headers.set("Lqx-Project", project);

@@ -1,9 +1,12 @@
 import type { ApiError, ErrorCode, Remedy, Task } from "~/api/generated/schema";
 import { sentence } from "~/format/text";
 
+const RISK_NOT_ACCEPTED = "risk_not_accepted";
+
 /** An error from the API, a failed task or a lost connection. */
 export class RequestError extends Error {
   readonly code: ErrorCode;
+  readonly reason?: string | null;
   readonly hint: string;
   readonly remedy?: Remedy | null;
   readonly task?: Task;
@@ -21,9 +24,11 @@ export class RequestError extends Error {
     );
     this.original = error.message;
     this.code = error.code;
-    this.hint = isConflict
-      ? "Nothing was saved. Open it again to see its current settings."
-      : sentence(error.remedy?.text ?? error.hint);
+    this.reason = error.reason;
+    this.hint = sentence(error.remedy?.text ?? error.hint);
+    if (isConflict) this.hint = "Nothing was saved. Open it again to see its current settings.";
+    // This error is shown only after the user has declined.
+    if (error.reason === RISK_NOT_ACCEPTED) this.hint = "The change was not made.";
     this.remedy = error.remedy;
     this.task = task;
   }
@@ -51,6 +56,10 @@ export class RequestError extends Error {
 
 export function hasCode(error: unknown, ...codes: ErrorCode[]) {
   return error instanceof RequestError && codes.includes(error.code);
+}
+
+export function needsConsent(error: unknown): error is RequestError {
+  return error instanceof RequestError && error.reason === RISK_NOT_ACCEPTED;
 }
 
 export function describeError(error: unknown) {

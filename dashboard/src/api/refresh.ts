@@ -11,7 +11,7 @@ const VM_PATCH_MAX = 50;
 const VM_HEAD_START_MS = 100;
 /** Ordinary refreshes skip the VM list, which is patched, and expensive or audited reads. */
 const SKIPPED =
-  /^vm_(list|usage_list|agent|screenshot|(import|apply)_preview|(backup|snapshot)_restore_preview)$|^pool_((evacuation_)?plan|vm_list)$|^volume_move_preview$|^import_(source_vm_list|plan_preview)$|^host_network_test$|^backup_file_get$|_history|timeline|_logs$/;
+  /^vm_(list|usage_list|agent|screenshot|(import|apply)_preview|(backup|snapshot)_restore_preview)$|^pool_((evacuation_)?plan|vm_list)$|^volume_move_preview$|^dry_run$|^import_(source_vm_list|plan_preview)$|^host_network_test$|^backup_file_get$|_history|timeline|_logs$/;
 
 const waiting = new Set<string>();
 

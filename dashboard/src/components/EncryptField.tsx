@@ -13,7 +13,7 @@ export function EncryptField(binding: Binding<boolean>) {
       hint={
         lacksKey
           ? "Set up encryption in the cluster's settings first."
-          : "Always applies if the pool or project requires it."
+          : "Always applies if the pool or project requires it, or if all of the VM's disks are encrypted."
       }
       disabled={lacksKey && !binding.value}
       {...binding}

@@ -14,6 +14,9 @@ export const LOCAL_LABEL = "Local storage of the host";
 export const poolRequest = (value: string) =>
   value === LOCAL ? { local: true } : { pool: value || null };
 
+/** The same for a field without `same`. The API would take an omitted pool for the shared one. */
+export const chosenPool = (value: string) => (value ? { pool: value } : { local: true });
+
 interface PoolFieldProps extends Binding<string> {
   label?: string;
   hint?: string;

@@ -12,6 +12,7 @@ const LABELS = {
   pool_evacuate: "Evacuate again",
   restore_confirm: "Review",
   vm_firmware_state_set: "Select state",
+  vm_kill: "Power off",
 };
 export type RemedyOperation = keyof typeof LABELS;
 

@@ -38,6 +38,7 @@ export function inScreenWords(message: string, label: (key: string) => string) {
     )
     .replace(/ \(`[^`]*` in the API\)/g, "")
     .replace(/\bomit `(\w+)`/g, (_, key: string) => `leave “${label(key)}” empty`)
+    .replace(/`--([a-z-]+) (on|off)`/g, "$1 `$2`")
     .replaceAll("`--vm`", "the VM selection")
     .replace(
       /`--([a-z-]+)`/g,

@@ -40,6 +40,7 @@ test("API text loses its field paths, flags, routes and needless commands", () =
     "a run includes it only if `--vm` names it":
       "A run includes it only if the VM selection names it.",
     "wait, or use `--force`": "Wait, or use the option “Force”.",
+    "choose `--anti-spoofing on`, or `off`": "Choose anti-spoofing “on”, or “off”.",
     "add the disks to that pool with `lqx pool add-disk`": "Add the disks to that pool.",
     "restore power; `lqx ups list` shows the remaining runtime": "Restore power.",
     "see /api/v1/openapi.json for the request format": "",

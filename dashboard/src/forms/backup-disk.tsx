@@ -68,8 +68,8 @@ export function BackupDiskAttachForm({ backup }: { backup: VmBackup }) {
         {...bind("vm")}
       />
       {values.vm === backup.vm && (
-        <Notice tone="warning" title="Detach the disk before the guest boots again">
-          It has the same UUIDs as the original, so the guest could use the wrong disk.
+        <Notice tone="info" title="The disk is detached at the VM's next start">
+          It has the same UUIDs as the original, so the guest could boot from the wrong disk.
         </Notice>
       )}
       <PoolField

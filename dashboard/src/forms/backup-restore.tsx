@@ -124,6 +124,11 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
         <NetworkField
           key={source}
           label={`Network for “${source}”`}
+          hint={
+            replaced
+              ? undefined
+              : "While the original VM exists, the adapter is disconnected unless you choose a network."
+          }
           none="The original, or one with its name"
           project={vm?.project}
           value={mapping.get(source) ?? ""}

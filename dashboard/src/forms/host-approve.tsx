@@ -1,23 +1,31 @@
+import { useState } from "react";
 import { api } from "~/api/client";
 import type { Host } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { Properties } from "~/ui/Card";
+import { TextField } from "~/ui/text-fields";
 
 export function HostApproveForm({ host }: { host: Host }) {
+  const [code, setCode] = useState("");
   return (
     <FormDialog
       title={`Approve ${host.name}`}
-      description="Approve the host only if its console shows the same code. A member receives the cluster's keys."
+      description="A member receives the cluster's keys. The code proves that the request comes from your machine."
       submit="Approve"
-      onSubmit={() => api("host_approve", { host: host.id })}
+      onSubmit={() => api("host_approve", { host: host.id, body: { code } })}
     >
       <Properties
         values={{
-          "Verification code": <strong>{host.code}</strong>,
           Hardware: host.inventory.product,
           Version: host.version,
           Fingerprint: <code>{host.fingerprint}</code>,
         }}
+      />
+      <TextField
+        label="Verification code"
+        hint="Type it from the host's own console."
+        value={code}
+        onChange={setCode}
       />
     </FormDialog>
   );

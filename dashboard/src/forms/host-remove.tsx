@@ -5,7 +5,7 @@ import { api } from "~/api/client";
 import type { Host } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
-import { volumeLoss } from "~/pages/volumes/volume-actions";
+import { formatMib } from "~/format/units";
 import { paths } from "~/paths";
 import { Checkbox } from "~/ui/choice-fields";
 
@@ -17,7 +17,7 @@ export function HostRemoveForm({ host }: { host: Host }) {
   const whyNot = useWhyNot(force ? undefined : { kind: "host", id: host.id })("host_remove");
   const stored = [
     "Every VM, image and pool that exists only on this host",
-    ...volumes.map(volumeLoss),
+    ...volumes.map(({ name, size }) => `All data on ${name} (${formatMib(size)})`),
   ];
 
   async function remove() {

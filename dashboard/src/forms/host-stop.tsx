@@ -1,4 +1,4 @@
-// Handles the refusal to stop a host on which a replicated pool depends.
+// Handles the refusal to stop a host on which the quorum or a replicated pool depends.
 
 import { useMutation } from "@tanstack/react-query";
 import { useEffect, useState } from "react";
@@ -75,7 +75,7 @@ function RefusalDialog({ refusal, ...stop }: HostStop & { refusal: unknown }) {
   return (
     <InfoDialog
       title={`${stop.host} cannot stop safely`}
-      description={`“${stop.title}” was refused to keep the replicated pool available.`}
+      description={`“${stop.title}” was refused to keep the other hosts working.`}
       actions={
         <>
           <Button
@@ -110,7 +110,7 @@ function ForceDialog({ title, host, send, refusal }: HostStop & { refusal: unkno
       submit="Force"
       typedName={host}
       losses={[
-        `Access to the replicated pool while ${host} is off. On every host, VMs with disks in the pool stop responding until it recovers.`,
+        `The cluster's quorum, or access to the replicated pool, while ${host} is off. On every host, the VMs that need it stop responding until it recovers.`,
       ]}
       onSubmit={() => send(1)}
     >

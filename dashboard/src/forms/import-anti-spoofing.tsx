@@ -9,12 +9,18 @@ export function AntiSpoofingQuestion({
   portGroups = [],
   value,
   onChange,
-}: Binding<boolean> & { portGroups?: PortGroupPolicy[] }) {
+}: Binding<boolean | undefined> & { portGroups?: PortGroupPolicy[] }) {
   return (
     <>
       <RadioCards
         label="Does a guest serve DHCP, route, or use other MAC addresses?"
         choices={[
+          {
+            value: "default",
+            label: "Not sure",
+            detail:
+              "Anti-spoofing is off. A network that is shared with other projects needs one of the other answers.",
+          },
           {
             value: "on",
             label: "No: turn anti-spoofing on",
@@ -23,12 +29,12 @@ export function AntiSpoofingQuestion({
           },
           {
             value: "off",
-            label: "Yes, or not sure: turn anti-spoofing off",
+            label: "Yes: turn anti-spoofing off",
             detail: "A guest can then also impersonate other machines on its networks.",
           },
         ]}
-        value={value ? "on" : "off"}
-        onChange={(answer) => onChange(answer === "on")}
+        value={value === undefined ? "default" : value ? "on" : "off"}
+        onChange={(answer) => onChange(answer === "default" ? undefined : answer === "on")}
       />
       {portGroups.length > 0 && (
         <ul className="bullets" aria-label="Port groups in vSphere">

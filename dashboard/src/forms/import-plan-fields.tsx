@@ -2,6 +2,7 @@
 
 import type { ImportMappings, ImportMode, ImportSourceVm } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
+import { chosenPool, PoolField } from "~/components/PoolField";
 import { HostField } from "~/components/object-fields";
 import { type MappingSource, sourceNetworks } from "~/format/imports";
 import { shortList } from "~/format/text";
@@ -41,11 +42,18 @@ export function MappingFields({
         none={value.network ? "The plan’s default" : "None (blocks its VMs)"}
         {...bind("networks")}
       />
+      <PoolField
+        label="Default pool"
+        value={pools.find(({ name }) => name === value.pool)?.id ?? value.pool ?? ""}
+        onChange={(pool) =>
+          onChange({ ...value, pool: undefined, local: undefined, ...chosenPool(pool) })
+        }
+      />
       <MapFields
         noun="Pool"
         sources={used.datastores.map(byName)}
         targets={pools}
-        none={value.pool ? "The plan’s default" : "Local storage of the host"}
+        none="The default pool"
         {...bind("datastores")}
       />
       {projects.length > 1 && (

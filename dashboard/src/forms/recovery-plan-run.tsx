@@ -109,6 +109,7 @@ function RecoveryRunForm({
   const body: RecoveryStart = {
     vms: values.vms,
     planned: kind === "failover" && !isUnplanned,
+    unplanned: isUnplanned || undefined,
     keep: values.keep,
     // Times are shown in seconds, so the whole second must count.
     at: !shutsDown && values.time ? Date.parse(values.time) + 999 : undefined,
@@ -176,7 +177,10 @@ function RecoveryRunForm({
       )}
       {kind === "failback" && <Checkbox label="Then replicate them again" {...bind("reprotect")} />}
       {isUnplanned && (
-        <Notice tone="warning" title="This does not stop the VMs at the other site.">
+        <Notice
+          tone="warning"
+          title="The other site stops its VMs only once it learns of the failover."
+        >
           Make sure that they are off or disconnected.
         </Notice>
       )}

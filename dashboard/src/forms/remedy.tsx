@@ -1,8 +1,10 @@
 import { api } from "~/api/client";
-import { useItems } from "~/api/queries";
+import { useApi, useItems } from "~/api/queries";
 import { useReplicas } from "~/api/sites";
 import { FormDialog } from "~/components/FormDialog";
 import type { RemedyOperation } from "~/components/RemedyButton";
+import { powerAction } from "~/pages/vms/power-actions";
+import { POWER_OFF } from "~/pages/vms/power-verbs";
 import { ConfirmRestoreForm } from "./cluster-restore";
 import { PoolEvacuateForm } from "./pool-evacuate";
 import { RecoveryPlanForm } from "./recovery-plan-edit";
@@ -24,6 +26,7 @@ export function RemedyForm({ operation, id, message }: Props) {
   const siteId = useReplicas().find(({ vm }) => vm === id)?.site ?? plan?.spec.site ?? id;
   const site = useItems("site_list").find((it) => it.id === siteId);
   const pool = useItems("pool_list").find((it) => it.id === id);
+  const vm = useApi("vm_get", { vm: id }, { enabled: operation === "vm_kill" }).data;
   async function move() {
     const volume = (await api("vm_get", { vm: id })).disks[0]?.volume ?? "";
     const { pool } = await api("volume_get", { volume });
@@ -39,5 +42,6 @@ export function RemedyForm({ operation, id, message }: Props) {
     pool_evacuate: pool && <PoolEvacuateForm pool={pool} />,
     restore_confirm: <ConfirmRestoreForm />,
     vm_firmware_state_set: <FirmwareStateForm vm={id} conflict={message} />,
+    vm_kill: vm && powerAction(vm, POWER_OFF).dialog,
   }[operation];
 }

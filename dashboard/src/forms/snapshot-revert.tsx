@@ -8,15 +8,19 @@ import { Checkbox } from "~/ui/choice-fields";
 import { useForm } from "~/ui/use-form";
 
 export function SnapshotRevertForm({ vm, snapshot }: { vm: Vm; snapshot: Snapshot }) {
-  const { values, bind } = useForm({ hardware: true, groups: false });
+  const { values, bind } = useForm({ hardware: true, groups: false, memory: true });
   const mayConfigure = !useWhyNot(vmSubject(vm))("vm_apply");
-  const hardware = mayConfigure && values.hardware;
   const hasMemory = snapshot.state === "memory";
-  const body = { hardware: hardware && !hasMemory, security_groups: hardware && values.groups };
+  const body = {
+    // By default, the API restores the hardware if the user may configure the VM.
+    hardware: values.hardware ? undefined : false,
+    security_groups: values.hardware && values.groups,
+    discard_memory: values.memory ? undefined : true,
+  };
   const request = { vm: vm.id, snapshot: snapshot.name, body };
   const { data, error } = useApi("vm_snapshot_restore_preview", request);
   const latest = vm.snapshots?.find(({ current }) => current);
-  const then = hasMemory ? "resumes from the snapshot" : "starts again";
+  const then = hasMemory && values.memory ? "resumes from the snapshot" : "starts again";
   return (
     <ConfirmDialog
       title={`Revert to ${snapshot.name}`}
@@ -29,7 +33,16 @@ export function SnapshotRevertForm({ vm, snapshot }: { vm: Vm; snapshot: Snapsho
       onSubmit={() => api("vm_snapshot_restore", request)}
     >
       {mayConfigure && !hasMemory && <Checkbox label="Restore hardware" {...bind("hardware")} />}
-      {hardware && <Checkbox label="Restore security groups" {...bind("groups")} />}
+      {mayConfigure && hasMemory && (
+        <Checkbox
+          label="Restore memory"
+          hint="Otherwise the guest boots as after a power failure."
+          {...bind("memory")}
+        />
+      )}
+      {mayConfigure && values.hardware && (
+        <Checkbox label="Restore security groups" {...bind("groups")} />
+      )}
       {error && <ErrorNotice error={error} />}
       <WarningList title="Warnings" items={data?.warnings ?? []} />
       <WarningList title="Configuration changes" items={data?.changes ?? []} />

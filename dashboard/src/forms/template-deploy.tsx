@@ -5,7 +5,7 @@ import { useBounds } from "~/api/settings";
 import { useProposedPool } from "~/api/storage";
 import { finishTasks } from "~/api/tasks";
 import { FormDialog } from "~/components/FormDialog";
-import { PoolField } from "~/components/PoolField";
+import { chosenPool, PoolField } from "~/components/PoolField";
 import { HostField, NetworkField } from "~/components/object-fields";
 import { track } from "~/components/track";
 import { withQuotes } from "~/format/text";
@@ -29,13 +29,14 @@ export function TemplateDeployForm({ template }: { template: Template }) {
   const bounds = useBounds();
   const [disk] = template.disks;
   const isWindows = template.os.startsWith("windows");
-  const { values, changes, bind } = useForm({
+  const { values, changes, bind, set } = useForm({
     name: "",
     count: 1,
     vcpus: template.vcpus,
     memory: template.memory,
     diskSize: disk?.size ?? 0,
-    network: "",
+    // One for each of the template's NICs. An empty string keeps its network.
+    networks: template.networks.length > 0 ? template.networks.map(() => "") : [""],
     pool: useProposedPool(),
     host: "",
     full: false,
@@ -46,14 +47,14 @@ export function TemplateDeployForm({ template }: { template: Template }) {
   const cloudInit = useForm(cloudInitDraft());
   const windows = useForm(windowsDraft());
   const usesCloudInit = values.cloudInit && !values.answerFile;
-  const { name, count } = values;
+  const { name, count, networks } = values;
   const title = `Deploy ${template.name}`;
 
   async function deploy() {
     const body: TemplateDeploy = {
       name,
       count,
-      pool: values.pool || undefined,
+      ...chosenPool(values.pool),
       host: values.host || undefined,
       clone: values.full ? "full" : undefined,
       disk_size: changes.diskSize,
@@ -63,7 +64,9 @@ export function TemplateDeployForm({ template }: { template: Template }) {
         vcpus: values.vcpus,
         memory: values.memory,
         time_zone: (values.answerFile && windows.values.timeZone) || undefined,
-        nics: values.network ? [{ network: values.network }] : undefined,
+        nics: networks.some(Boolean)
+          ? networks.map((it, nic) => ({ network: it || (template.networks[nic] ?? "") }))
+          : undefined,
       },
     };
     const { vms } = await api("template_deploy", { template: template.id, body });
@@ -95,11 +98,18 @@ export function TemplateDeployForm({ template }: { template: Template }) {
       </FieldRow>
       <FieldRow>
         {disk && <SizeField label="Disk size" min={disk.size} {...bind("diskSize")} />}
-        <NetworkField
-          project={template.shared ? undefined : template.project}
-          none={template.networks.length > 0 ? "As in the template" : "None"}
-          {...bind("network")}
-        />
+        <div className="stack">
+          {networks.map((network, nic) => (
+            <NetworkField
+              key={nic}
+              label={networks.length > 1 ? `Network of adapter ${nic + 1}` : "Network"}
+              project={template.shared ? undefined : template.project}
+              none={template.networks.length > 0 ? "As in the template" : "None"}
+              value={network}
+              onChange={(next) => set({ networks: networks.with(nic, next) })}
+            />
+          ))}
+        </div>
       </FieldRow>
       <FieldRow>
         <PoolField host={values.host} {...bind("pool")} />

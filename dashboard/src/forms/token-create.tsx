@@ -1,6 +1,5 @@
-import { useClusterAction } from "~/api/access";
 import { api } from "~/api/client";
-import type { TokenCreate } from "~/api/generated/schema";
+import type { Role, TokenCreate } from "~/api/generated/schema";
 import { FormDialog } from "~/components/FormDialog";
 import { ROLE_LABELS } from "~/format/labels";
 import { NameField } from "~/forms/checked-fields";
@@ -20,10 +19,9 @@ export function showSecret(title: string, secret: string) {
 }
 
 export function TokenCreateForm() {
-  const role = useClusterAction("cluster_view") ? "viewer" : "none";
-  const { values, bind } = useForm<TokenCreate & { renewable: boolean }>({
+  const { values, bind } = useForm<TokenCreate & { role: Role; renewable: boolean }>({
     name: "",
-    role,
+    role: "none",
     days: 90,
     renewable: false,
   });

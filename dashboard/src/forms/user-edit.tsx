@@ -26,7 +26,7 @@ const PERMISSIONS: Choice<Permission>[] = [
 ];
 
 export function UserCreateForm() {
-  const { values, bind } = useForm<UserCreate>({ name: "", password: "", role: "viewer" });
+  const { values, bind } = useForm<Required<UserCreate>>({ name: "", password: "", role: "none" });
   return (
     <FormDialog
       title="Create user"

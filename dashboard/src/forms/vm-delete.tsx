@@ -1,13 +1,12 @@
 import { useState } from "react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Vm } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { track } from "~/components/track";
 import { plural } from "~/format/text";
-import { VM_DELETION_LOSS } from "~/pages/vms/power-verbs";
-import { volumeLoss } from "~/pages/volumes/volume-actions";
 import { paths } from "~/paths";
 import { closeDialog } from "~/ui/Dialog";
 import { Checkbox } from "~/ui/choice-fields";
@@ -17,11 +16,10 @@ export function VmDeleteForm({ vm }: { vm: Vm }) {
   const attached = useItems("volume_list").filter(({ id }) =>
     vm.disks.some((disk) => disk.volume === id && !disk.read_only),
   );
-  const snapshots = vm.snapshots?.length;
-  const volumes = withVolumes ? attached : [];
+  const request = { vm: vm.id, volumes: withVolumes ? 1 : undefined };
 
   async function remove() {
-    const removal = await api("vm_delete", { vm: vm.id, volumes: withVolumes ? 1 : undefined });
+    const removal = await api("vm_delete", request);
     closeDialog();
     if (location.pathname.startsWith(`${paths.vms}/`)) navigate(paths.vms);
     void track(`Delete ${vm.name}`, removal);
@@ -31,11 +29,7 @@ export function VmDeleteForm({ vm }: { vm: Vm }) {
     <ConfirmDialog
       title={`Delete ${vm.name}`}
       submit="Delete"
-      losses={[
-        `${VM_DELETION_LOSS} ${vm.name}`,
-        ...(snapshots ? [`Its ${plural(snapshots, "snapshot")}`] : []),
-        ...volumes.map(volumeLoss),
-      ]}
+      requests={[planned("vm_delete", request)]}
       typedName={withVolumes ? vm.name : undefined}
       onSubmit={remove}
     >

@@ -8,7 +8,7 @@ import { useApi, useItems } from "~/api/queries";
 import { useBounds } from "~/api/settings";
 import { useProposedPool } from "~/api/storage";
 import { FormDialog } from "~/components/FormDialog";
-import { PoolField } from "~/components/PoolField";
+import { chosenPool, PoolField } from "~/components/PoolField";
 import { TimeZoneField } from "~/components/TimeZoneField";
 import { ErrorNotice, WarningList } from "~/components/notices";
 import { HostField, ImageField, NetworkField } from "~/components/object-fields";
@@ -56,7 +56,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
     pool: useProposedPool(),
     new_identity: false,
     vmware_tools: true,
-    anti_spoofing: true,
+    anti_spoofing: undefined as boolean | undefined,
   });
   const sources = [...new Set(hardware?.nics.map((nic) => nic.network))];
   const [mapping, setMapping] = useState(new Map<string, string>());
@@ -68,16 +68,15 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
       uploadImage(file, { name: freeName(toObjectName(file.name), uploaded), kind: "ova" }),
     onSuccess: ({ id }) => setImage(id),
   });
-  const { vmware_tools, ...fields } = values;
+  const { vmware_tools, pool, ...fields } = values;
   const body: VmImport = {
     ...fields,
     no_vmware_tools: !vmware_tools,
-    anti_spoofing: values.anti_spoofing ? undefined : false,
     bus: values.bus || null,
     nic_model: values.nic_model || null,
     time_zone: values.time_zone || null,
     host: values.host || null,
-    pool: values.pool || null,
+    ...chosenPool(pool),
     source_vm: vms.length > 1 ? appliance?.name : null,
     configuration: configuration?.id,
     networks: Object.fromEntries([...mapping].filter(([source]) => sources.includes(source))),

@@ -5,8 +5,8 @@ import { useForm } from "~/ui/use-form";
 
 interface PowerDialogProps extends Omit<FormDialogProps, "onSubmit"> {
   verb: "stop" | "reboot";
-  /** Receives the API's `timeout`: seconds until the forced power-off, or 0 for never. */
-  onConfirm: (timeout: number) => unknown;
+  /** Receives the API's `timeout`: seconds until the power-off, if the user forces one. */
+  onConfirm: (timeout?: number) => unknown;
 }
 
 /** Confirms a shutdown or reboot. Power is cut only if the user asks for that. */
@@ -15,7 +15,7 @@ export function PowerDialog({ verb, onConfirm, children, ...dialog }: PowerDialo
   return (
     <FormDialog
       submit={verb === "stop" ? "Shut down" : "Reboot"}
-      onSubmit={() => onConfirm(values.force ? values.minutes * 60 : 0)}
+      onSubmit={() => onConfirm(values.force ? values.minutes * 60 : undefined)}
       {...dialog}
     >
       {children}
@@ -24,7 +24,7 @@ export function PowerDialog({ verb, onConfirm, children, ...dialog }: PowerDialo
         hint={
           values.force
             ? "Unsaved data is lost, and an update in progress can damage the guest."
-            : "Otherwise the guest can take as long as it needs. Power off remains available."
+            : "Otherwise a guest that does not shut down keeps running, and the task fails."
         }
         {...bind("force")}
       />

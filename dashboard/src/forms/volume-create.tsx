@@ -5,7 +5,7 @@ import { useProposedPool } from "~/api/storage";
 import { minimumVolumeSize } from "~/api/volumes";
 import { EncryptField } from "~/components/EncryptField";
 import { FormDialog } from "~/components/FormDialog";
-import { PoolField } from "~/components/PoolField";
+import { chosenPool, PoolField } from "~/components/PoolField";
 import { HostField, ImageField } from "~/components/object-fields";
 import { NameField } from "~/forms/checked-fields";
 import { FieldRow } from "~/ui/Field";
@@ -30,7 +30,8 @@ export function VolumeCreateForm() {
   const body: VolumeCreate = {
     name,
     size,
-    ...(pool ? { pool } : { host: host || null }),
+    ...chosenPool(pool),
+    host: (!pool && host) || null,
     ...(encrypted && { encrypted }),
     ...(image && { from_image: image, clone: linked ? "linked" : "full" }),
   };

@@ -9,6 +9,7 @@ import { Notice } from "~/ui/Notice";
 import { Toasts } from "~/ui/Toasts";
 import { Skeleton } from "~/ui/placeholders";
 import { AccessGate } from "./AccessGate";
+import { ConsentDialog } from "./ConsentDialog";
 import { ErrorBoundary } from "./ErrorBoundary";
 import { QuorumNotice } from "./QuorumNotice";
 import { Sidebar } from "./Sidebar";
@@ -51,6 +52,7 @@ function Layout({ user }: { user: User }) {
           <DialogOutlet />
         </ErrorBoundary>
       </main>
+      <ConsentDialog />
       <Toasts />
     </div>
   );

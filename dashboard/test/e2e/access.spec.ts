@@ -7,6 +7,7 @@ test("users and tokens are managed, and the audit log records it", async ({ page
   await ui.button("Create user").click();
   await ui.submit("Create", { Name: "on-call", Password: PASSWORD, "Confirm password": PASSWORD });
   await ui.choose("on-call", "Change role");
+  await expect(ui.dialog.getByRole("radio", { name: "only the roles granted" })).toBeChecked();
   await ui.submit("Save", { Operator: true });
   await expect(ui.row("on-call")).toContainText("Operator");
   await ui.expectAccessible();
@@ -17,7 +18,7 @@ test("users and tokens are managed, and the audit log records it", async ({ page
   await ui.link("Access").click();
   await ui.link("Tokens").click();
   await ui.button("Create API token").click();
-  await ui.fill({ Name: "scraper" });
+  await ui.fill({ Name: "scraper", Role: "Viewer" });
   await ui.button("Create").click();
   const shownToken = async () => ({
     Authorization: `Bearer ${await page.getByLabel("Token", { exact: true }).textContent()}`,

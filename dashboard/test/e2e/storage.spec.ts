@@ -1,5 +1,6 @@
 import { sha256 } from "../support/api";
 import { expect, test } from "../support/fixtures";
+import { addNfsPool } from "../support/storage";
 
 test("a volume is created, grown, moved to a new pool and deleted", async ({ page, ui }) => {
   await page.goto("/pools");
@@ -16,6 +17,7 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
     "Storage pool": "Local storage of the host",
   });
   await expect(ui.row("data")).toContainText("Ready");
+  await expect(ui.row("data")).toContainText("Local on");
   await ui.expectAccessible();
   await ui.choose("data", "Grow");
   await ui.submit("Grow", { "Size (GiB)": "0.125" });
@@ -27,6 +29,7 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
   await expect(ui.menuItem("Remove")).toBeDisabled();
   await page.keyboard.press("Escape");
   await ui.choose("data", "Delete");
+  await expect(ui.dialog).toContainText("Volume “data” (128 MiB) would be deleted.");
   await ui.submit("Delete", { "Type “data” to confirm": "data" });
   await ui.choose("nas", "Remove");
   await ui.submit("Remove");
@@ -109,4 +112,28 @@ test("Ceph and iSCSI pools are added, and a LUN is imported", async ({ page, ui 
   await ui.submit("Import", { "Volume name": "legacy" });
   await expect(ui.card("Volumes")).toContainText("legacy");
   await ui.expectAccessible();
+});
+
+test("a disk that would end a VM's failover needs consent", async ({ page, ui, api }) => {
+  await addNfsPool(api, "guard");
+  await api.createVm("guarded", { disks: [await api.createDisk("guarded-root", "guard")] });
+  const consent = page.getByRole("alertdialog");
+  await page.goto("/vms/guarded");
+  await ui.editSettings();
+  await ui.button("Add disk").click();
+  await ui.fill({ "Size (GiB)": "0.125", "Storage pool": "Local storage of the host" });
+  await ui.button("Save").click();
+  await expect(consent).toContainText("VM “guarded” would no longer fail over");
+  await ui.expectAccessible();
+  await page.keyboard.press("Escape");
+  await expect(ui.dialog.getByRole("alert")).toContainText("The change was not made.");
+  expect((await api.vm("guarded")).disks).toHaveLength(1);
+
+  await ui.button("Save").click();
+  await ui.button("Accept risk", consent).click();
+  await expect.poll(async () => (await api.vm("guarded")).disks).toHaveLength(2);
+
+  // The other files share this cluster, and expect no shared pool.
+  await api.call("vm_delete", { vm: "guarded", volumes: 1 });
+  await api.call("pool_delete", { pool: "guard" });
 });

@@ -21,12 +21,25 @@ test("the list is live, keeps its view in the URL and acts in bulk", async ({ pa
 
   await page.getByLabel("Filter by tag").selectOption("blue");
   await ui.choose("the selection", "Power off");
-  await expect(ui.dialog.getByRole("listitem")).toHaveText(/memory state of list-2$/);
+  await expect(ui.dialog.getByRole("listitem")).toHaveText(/^VM “list-2” would be/);
   await ui.submit("Power off");
   await ui.choose("the selection", "Delete");
   await ui.submit("Delete");
   await expect(page.getByText("No VMs match")).toBeVisible();
   expect((await api.vm("list-10")).phase).toBe("running");
+});
+
+test("deleting several VMs lists their snapshots", async ({ page, ui, api }) => {
+  await api.createVm("doomed-1");
+  await api.createVm("doomed-2", { disks: [await api.createDisk("doomed-root")] });
+  await api.call("vm_snapshot_take", { vm: "doomed-2", body: { name: "golden" } });
+  await page.goto("/vms?q=doomed-");
+  await page.getByLabel("Select all").check();
+  await ui.choose("the selection", "Delete");
+  await expect(ui.dialog).toContainText("VM “doomed-1” would be deleted.");
+  await expect(ui.dialog).toContainText("Snapshot “golden” of VM “doomed-2” would be deleted.");
+  await ui.submit("Delete");
+  await expect(page.getByText("No VMs match")).toBeVisible();
 });
 
 test("an unavailable action gives the API's reason, and notes stay text", async ({
@@ -99,7 +112,7 @@ test("hardware is edited, and deleting names the volumes that are lost", async (
   await ui.submit("Shut down");
   await ui.choose("edited", "Delete");
   await ui.fill({ "Also delete": true });
-  await expect(ui.dialog).toContainText("All data on edited-disk0 (128 MiB)");
+  await expect(ui.dialog).toContainText("Volume “edited-disk0” (128 MiB) would be deleted.");
   await expect(ui.button("Delete", ui.dialog)).toBeDisabled();
   await ui.submit("Delete", { "Type “edited” to confirm": "edited" });
   await expect

@@ -145,7 +145,7 @@ test("a linked clone changes project once its template's image is shared", async
   await api.call("project_create", { body: { name: "lab" } });
   await api.uploadImage("base.raw", "disk", Buffer.alloc(1 << 20, 1));
   await api.call("template_create", { body: { name: "base", image: "base.raw", disk_size: 16 } });
-  await api.call("template_deploy", { template: "base", body: { name: "linked" } });
+  await api.call("template_deploy", { template: "base", body: { name: "linked", local: true } });
   await page.goto("/vms");
   await expect(ui.row("linked")).toBeVisible();
   await ui.choose("linked", "Move to project");

@@ -2,7 +2,7 @@ import { expect, test } from "../support/fixtures";
 
 test("the bus, NIC model, machine type and clock are changed", async ({ page, ui, api }) => {
   await api.createNetwork("moved", "10.45.0.0/24");
-  await api.call("volume_create", { body: { name: "moved-root", size: 8 } });
+  await api.call("volume_create", { body: { name: "moved-root", size: 8, local: true } });
   const mac = "02:00:00:00:45:01";
   await api.call("vm_create", {
     body: {

@@ -7,7 +7,9 @@ test("nothing on an unreachable host is shown as working", async ({ page, ui, ap
   const nvme_tcp = { portals: ["a.invalid", "b.invalid"], subsystem: "nqn.test" };
   const kind = { shared_lun: { luns: ["naa.5101"], nvme_tcp } };
   await api.call("pool_create", { body: { name: "san", kind } });
-  await api.call("volume_create", { body: { name: "stuck-root", size: 16, host: "dev-3" } });
+  await api.call("volume_create", {
+    body: { name: "stuck-root", size: 16, local: true, host: "dev-3" },
+  });
   await api.runVm("stuck", { disks: [{ volume: "stuck-root" }] });
   await api.runVm("mobile", { host: "dev-3", disks: [await api.createDisk("mobile-root", "san")] });
 

@@ -5,10 +5,12 @@ test.use({ clusterFlags: "--hosts 3 --pending-host", colorScheme: "dark" });
 test("hosts are approved by code or invited by token", async ({ page, ui, api }) => {
   await page.goto("/hosts");
   await ui.button("Approve").click();
-  await expect(ui.dialog).toContainText(
-    String((await api.call("host_get", { host: "dev-new" })).code),
-  );
-  await ui.submit("Approve");
+  const code = String((await api.call("host_get", { host: "dev-new" })).code);
+  await ui.fill({ "Verification code": "AAAA-AAAA" });
+  await expect(ui.dialog).not.toContainText(code);
+  await ui.button("Approve", ui.dialog).click();
+  await expect(ui.dialog).toContainText("The code is not that of the machine");
+  await ui.submit("Approve", { "Verification code": code });
   await expect(ui.row("dev-new")).toContainText("Up");
 
   await ui.button("Add host").click();

@@ -190,7 +190,13 @@ test("a snapshot that cannot be removed is abandoned", async ({ page, ui, api, v
   await createVm(vcenter, { name: "vc-files", powered_on: true, disks });
   const source = await addSource(api, vcenter, "vc-gone");
   await api.call("import_plan_create", {
-    body: { name: "gone", source: source.id, mode: "warm", selection: { vms: ["vc-files"] } },
+    body: {
+      name: "gone",
+      source: source.id,
+      mode: "warm",
+      selection: { vms: ["vc-files"] },
+      mappings: { local: true },
+    },
   });
   await vcenter("faults", { faults: { hold_reads: true } });
   await page.goto("/imports/plans/gone");

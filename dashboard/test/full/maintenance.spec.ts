@@ -11,7 +11,9 @@ test("maintenance says that a disk fits nowhere, and continues once it does", as
   const size = Math.ceil((await measured(api, "dev-1")).total_bytes / MIB) + 1;
   const thin = (host: string) => api.call("host_overcommit_set", { host, body: { percent: 400 } });
   await thin("dev-2");
-  await api.call("volume_create", { body: { name: "archive-root", size, host: "dev-2" } });
+  await api.call("volume_create", {
+    body: { name: "archive-root", size, local: true, host: "dev-2" },
+  });
   await api.runVm("archive", { disks: [{ volume: "archive-root" }] });
 
   await page.goto("/hosts/dev-2");

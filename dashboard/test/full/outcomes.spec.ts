@@ -28,7 +28,7 @@ test("a restart is refused if the host lacks the new memory", async ({ page, ui,
 test("a reboot that leaves changes pending is a failure", async ({ page, ui, api }) => {
   const { id: vm } = await api.runVm("overtaken");
   await api.call("vm_pending_update", { vm, body: { vcpus: 2 } });
-  await page.route("**/reboot?*", async (route) => {
+  await page.route("**/reboot", async (route) => {
     await api.call("vm_pending_update", { vm, body: { memory: TOO_MUCH } });
     await route.fallback();
   });

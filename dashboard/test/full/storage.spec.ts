@@ -39,7 +39,7 @@ test("a Windows Server VM made with the defaults is connected and protected", as
 
   for (const [action, timeout, fields] of [
     ["Reboot", "120", { "Force a reset": true, "Timeout (minutes)": "2" }],
-    ["Shut down", "0", {}],
+    ["Shut down", null, {}],
   ] as const) {
     await expect(page.getByText("Running", { exact: true })).toBeVisible();
     if (action === "Reboot") await ui.choose("dc-01", action);
@@ -62,7 +62,7 @@ test("local storage shows its contents, refuses too much and can be made thin", 
 }) => {
   await api.uploadImage("seed", "disk", Buffer.alloc(8 * MIB, 1));
   await api.call("volume_create", {
-    body: { name: "seeded", size: 1024, host: "dev-2", from_image: "seed" },
+    body: { name: "seeded", size: 1024, local: true, host: "dev-2", from_image: "seed" },
   });
   await api.createVm("homebound", { disks: [{ volume: "seeded" }] });
   const tooMuch = String(Math.ceil((await measured(api, "dev-2")).total_bytes / MIB / 1024) + 1);
@@ -103,7 +103,6 @@ test("disks are added to the VM's pool and grown while it runs", async ({ page, 
   await page.goto("/vms/db/hardware");
   await ui.button("Edit", ui.card("Disks")).click();
   await ui.button("Add disk").click();
-  await expect(ui.dialog).toContainText("Allows failover");
   await ui.submit("Save", { "Size (GiB)": "0.125" });
   await expect(ui.row("db-disk0")).toContainText("filer");
 
@@ -137,7 +136,7 @@ test("a running VM is reverted, then deleted with its snapshots", async ({ page,
 
   await api.call("vm_kill", { vm: "patch" });
   await ui.choose("patch", "Delete");
-  await expect(ui.dialog).toContainText("Its 2 snapshots");
+  await expect(ui.dialog).toContainText(/Snapshot “clean”.*Snapshot “patched”/);
   await ui.submit("Delete");
   await expect(ui.card("Notifications")).toContainText("Delete patchCompleted");
   const kept = await api.call("volume_get", { volume: "patch-root" });
@@ -171,7 +170,9 @@ test("five VMs are deployed from a template into the shared pool", async ({ page
 });
 
 test("a stopped VM moves with its local disk", async ({ page, ui, api }) => {
-  await api.call("volume_create", { body: { name: "cold-root", size: 16, host: "dev-1" } });
+  await api.call("volume_create", {
+    body: { name: "cold-root", size: 16, local: true, host: "dev-1" },
+  });
   await api.createVm("cold", { disks: [{ volume: "cold-root" }] });
   await page.goto("/vms/cold/hardware");
   await ui.button("Migrate").click();
@@ -237,4 +238,40 @@ test("a second firmware state is tried, and then kept", async ({ page, ui, api, 
   await ui.submit("Abandon other states", { "Use the state in": "old", Abandon: true });
   await expect(ui.button("Select state")).toBeHidden();
   expect(await readFile(original, "utf8")).toBe("original");
+});
+
+test("a revert can leave out the memory or the hardware", async ({ page, ui, api }) => {
+  const vm = "partial";
+  await api.createVm(vm, { memory: 64, disks: [await api.createDisk("partial-root")] });
+  await api.call("vm_snapshot_take", { vm, body: { name: "cold" } });
+  await api.call("vm_update", { vm, body: { vcpus: 2 } });
+  await api.call("vm_start", { vm });
+  await api.call("vm_snapshot_take", { vm, body: { name: "warm", memory: true } });
+  await page.goto(`/vms/${vm}/snapshots`);
+  for (const [snapshot, option, body] of [
+    ["warm", "Restore memory", { discard_memory: true }],
+    ["cold", "Restore hardware", { hardware: false }],
+  ] as const) {
+    await ui.choose(snapshot, "Revert");
+    const sent = page.waitForRequest(/\/restore$/);
+    await ui.submit("Revert", { [option]: false });
+    expect((await sent).postDataJSON()).toMatchObject(body);
+    await expect(ui.card("Notifications")).toContainText(`Revert to ${snapshot}Completed`);
+  }
+  expect((await api.vm(vm)).vcpus).toBe(2);
+});
+
+test("deleting a backup schedule names the VMs that lose it", async ({ page, ui, api }) => {
+  await api.createVm("nightly-db", { disks: [await api.createDisk("nightly-root")] });
+  const [name, location] = ["nightly", { nfs: { server: "127.0.0.1", export: "/nightly" } }];
+  await api.call("backup_target_create", { body: { name, location, passphrase: "correct horse" } });
+  const timing = { daily: { hour: 2, minute: 0 } };
+  await api.call("backup_schedule_create", {
+    body: { name, target: name, vms: ["nightly-db"], timing },
+  });
+  await page.goto("/backups/schedules");
+  await ui.choose(name, "Delete");
+  await expect(ui.dialog).toContainText("No schedule would back up VM “nightly-db”.");
+  await ui.submit("Delete");
+  await expect(ui.row(name)).toBeHidden();
 });

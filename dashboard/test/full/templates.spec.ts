@@ -91,3 +91,22 @@ test("a Windows template is deployed with an answer file", async ({ page, ui, ap
   await api.call("vm_kill", { vm: "desk" });
   await api.call("vm_delete", { vm: "desk" });
 });
+
+test("a deployment on another network keeps the other adapters", async ({ page, ui, api }) => {
+  const network = async (name: string, subnet: string) =>
+    (await api.createNetwork(name, subnet)).object.id;
+  const front = await network("dual-front", "10.93.0.0/24");
+  const back = await network("dual-back", "10.94.0.0/24");
+  const dmz = await network("dual-dmz", "10.95.0.0/24");
+  const disks = [await api.createDisk("dual-root")];
+  await api.createVm("dual", { memory: 64, disks, nics: [{ network: front }, { network: back }] });
+  await api.call("template_create", { body: { name: "dual", vm: "dual" } });
+  await page.goto("/templates");
+  await ui.choose("dual", "Deploy");
+  await ui.submit("Deploy", {
+    Name: "edge",
+    "Network of adapter 1": "dual-dmz",
+    "Power on": false,
+  });
+  expect((await api.vm("edge")).nics).toMatchObject([{ network: dmz }, { network: back }]);
+});

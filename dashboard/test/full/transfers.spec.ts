@@ -25,7 +25,9 @@ test("an image from a URL becomes a volume and a VM, which are exported", async 
   await expect(ui.row("pulled.raw")).toContainText("Ready");
   server.close();
 
-  await api.call("volume_create", { body: { name: "pulled", size: 1, from_image: "pulled.raw" } });
+  await api.call("volume_create", {
+    body: { name: "pulled", size: 1, local: true, from_image: "pulled.raw" },
+  });
   await api.createVm("exported", { disks: [{ volume: "pulled" }] });
   async function download(fields = {}) {
     const [file] = await Promise.all([page.waitForEvent("download"), ui.submit("Export", fields)]);

@@ -107,7 +107,7 @@ test("a range of VMs is tagged, migrated, snapshotted and powered off", async ({
   const names = ["batch-1", "batch-2", "batch-3"];
   const host = "dev-1";
   const withDisk = async (name: string) => {
-    await api.call("volume_create", { body: { name, size: 16, host } });
+    await api.call("volume_create", { body: { name, size: 16, local: true, host } });
     return { host, disks: [{ volume: name }] };
   };
   await api.runVm("batch-1", { ...(await withDisk("batch-a")), tags: ["keep", "old"] });

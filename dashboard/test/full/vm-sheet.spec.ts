@@ -133,7 +133,7 @@ test("only the chosen devices are detached, and volumes are kept", async ({ page
   await ui.button("Detach", await ui.device("old-data")).click();
   await ui.button("Remove", await ui.device(mac)).click();
   await ui.button("Add adapter").click();
-  await expect(ui.dialog).toContainText(/must restart to detach volume “old-data”.*60 seconds/);
+  await expect(ui.dialog).toContainText(/must restart to detach volume “old-data”.*keeps running/);
   await expect(ui.button("Save")).toBeDisabled();
 
   await save(ui, {}, "Save and restart");
@@ -147,7 +147,7 @@ test("only the chosen devices are detached, and volumes are kept", async ({ page
   expect((await api.call("volume_get", { volume: "old-data" })).phase).toBe("ready");
 });
 
-test("a disk without a slot needs consent, and leaves no volume", async ({ page, ui, api }) => {
+test("a disk without a slot is refused, and leaves no volume", async ({ page, ui, api }) => {
   await api.runVm("full");
   for (const name of "abcd")
     await api.call("vm_disk_add", { vm: "full", body: await api.createDisk(`slot-${name}`) });
@@ -155,8 +155,8 @@ test("a disk without a slot needs consent, and leaves no volume", async ({ page,
   await ui.editSettings();
   await ui.button("Add disk").click();
   await ui.fill({ "Size (GiB)": "0.125" });
-  await ui.button("Save and restart").click();
-  await expect(ui.dialog).toContainText(/must restart to attach.*60 seconds/);
+  await ui.button("Save").click();
+  await expect(ui.dialog).toContainText(/must restart to attach.*keeps running/);
   expect((await api.vm("full")).generation).toBe(1);
   expect((await api.call("volume_list", { search: "full-disk" })).items).toEqual([]);
   await save(ui, {}, "Save and restart");

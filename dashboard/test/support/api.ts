@@ -40,7 +40,7 @@ export class Api {
   }
 
   async createDisk(name: string, pool?: string, size = 16) {
-    await this.call("volume_create", { body: { name, size, pool } });
+    await this.call("volume_create", { body: { name, size, pool, local: !pool } });
     return { volume: name };
   }
 

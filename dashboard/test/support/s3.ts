@@ -87,7 +87,7 @@ export async function backUp(api: Api, bucket: Bucket, vm: string) {
   await api.uploadImage(vm, "disk", randomBytes(2 * MIB));
   const disks = [];
   for (const [name, size] of Object.entries({ [`${vm}-root`]: 4, [`${vm}-data`]: 8 })) {
-    await api.call("volume_create", { body: { name, size, from_image: vm } });
+    await api.call("volume_create", { body: { name, size, local: true, from_image: vm } });
     disks.push({ volume: name });
   }
   await api.createVm(vm, { disks });

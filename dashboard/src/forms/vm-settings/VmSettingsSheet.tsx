@@ -61,9 +61,8 @@ function Sheet({ vm, first }: { vm: Vm; first?: Section }) {
 
   async function submit(restart: boolean) {
     const deferResize = restart || options.deferResize;
-    const mayPowerOff = blockers.length > 0;
     try {
-      const saved = save(draft, { ...options, deferResize, restart, mayPowerOff });
+      const saved = save(draft, { ...options, deferResize, restart });
       await accepted(whilePageIsOpen(saved));
       void track(title, whilePageIsOpen((await saved)()));
     } catch (error) {
@@ -101,8 +100,8 @@ function Sheet({ vm, first }: { vm: Vm; first?: Section }) {
       )}
       {blockers.length > 0 && (
         <Notice tone="warning" title={`The VM must restart to ${describeBlockers(blockers)}.`}>
-          This cannot be stored for the next start. Save and restart powers the VM off if its guest
-          has not shut down after 60 seconds.
+          This cannot be stored for the next start. If the guest does not shut down, it keeps
+          running and nothing is saved.
         </Notice>
       )}
       {!hasCode(editor.error, "revision_conflict") && <ErrorNotice error={editor.error} />}

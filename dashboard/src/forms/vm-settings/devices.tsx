@@ -4,10 +4,11 @@ import { PlusIcon } from "lucide-react";
 import { useUsableItems } from "~/api/access";
 import { useWhyNot } from "~/api/availability";
 import { SCSI_CONTROLLERS, SCSI_TARGETS } from "~/api/generated/bounds";
+import type { Vm } from "~/api/generated/schema";
 import { useItems } from "~/api/queries";
 import { proposedNetwork, useProposedPool } from "~/api/storage";
 import { EncryptField } from "~/components/EncryptField";
-import { PoolField } from "~/components/PoolField";
+import { LOCAL, PoolField } from "~/components/PoolField";
 import { hasAddresses, LSI_TARGET_MAX } from "~/format/hardware";
 import { BUS_LABELS, NIC_MODEL_LABELS } from "~/format/labels";
 import { formatMib } from "~/format/units";
@@ -24,13 +25,14 @@ import { diskHasQueues, type DiskValues, nicHasQueues, type NicValues, randomMac
 
 const BY_OS = "Default for the guest OS";
 
+const hasDisk = (vm: Vm) => vm.disks.some((disk) => !disk.read_only);
+
 export function DiskList({ editor }: { editor: Editor }) {
   const { vm, disks } = editor.draft;
   const volumes = useItems("volume_list");
   const volumeOf = (id?: string) => volumes.find((volume) => volume.id === id);
-  const first = volumeOf(vm.disks.find((disk) => !disk.read_only)?.volume);
   const proposed = useProposedPool();
-  const pool = first ? (first.pool ?? "") : proposed;
+  const pool = hasDisk(vm) ? "" : proposed || LOCAL;
   return (
     <div className="list-editor">
       {disks.map((disk) => {
@@ -91,7 +93,11 @@ function NewDiskFields({ editor, disk }: { editor: Editor; disk: Part<DiskValues
         <>
           <FieldRow>
             <NumberSetting label="Size" unit="MiB" {...bind("size")} />
-            <PoolField host={vm.host} {...plain("pool")} />
+            <PoolField
+              same={hasDisk(vm) ? "Same as the first disk" : "Automatic"}
+              host={vm.host}
+              {...plain("pool")}
+            />
           </FieldRow>
           <EncryptField {...plain("encrypted")} />
         </>

@@ -21,7 +21,7 @@ export async function checkCapacity(draft: Draft) {
 }
 
 /** Reboots a VM. The result counts as a failure if changes are still pending afterwards. */
-export const rebootAndCheck = (vm: string, timeout: number) =>
+export const rebootAndCheck = (vm: string, timeout?: number) =>
   withCheck(api("vm_reboot", { vm, timeout }), async () => {
     const left = (await api("vm_get", { vm })).pending_changes ?? [];
     if (left.length === 0) return;
@@ -30,7 +30,7 @@ export const rebootAndCheck = (vm: string, timeout: number) =>
     throw new Error(`The VM restarted without these changes: ${labels}. ${[...causes].join(" ")}`);
   });
 
-export async function applyPending(vm: Vm, timeout: number) {
+export async function applyPending(vm: Vm, timeout?: number) {
   await checkCapacity(draftOf(vm, NO_INPUT, new Map()));
   return rebootAndCheck(vm.id, timeout);
 }

@@ -4,6 +4,7 @@ import { api } from "~/api/client";
 import type { VmDifference } from "~/api/generated/schema";
 import { finishTasks } from "~/api/tasks";
 import { withNewVolume } from "~/api/volumes";
+import { poolRequest } from "~/components/PoolField";
 import { withQuotes } from "~/format/text";
 import type { Draft } from "./draft";
 import { isSize, makePlan, needsPlan, type PlanOptions } from "./plan";
@@ -13,8 +14,6 @@ import { hasGuest } from "./values";
 
 export interface SaveOptions extends PlanOptions {
   restart: boolean;
-  /** The user has been told that a restart can end in a power-off. */
-  mayPowerOff: boolean;
 }
 
 /** The work that remains after the API has accepted a draft. Its result can name a task. */
@@ -38,7 +37,7 @@ export async function save(
   const disk = draft.disks.find(({ key, values }) => !values.volume && !volumes[key]);
   if (!disk) return send(draft, options, volumes);
   const { size, pool, encrypted } = disk.values;
-  const place = pool ? { pool } : { host: draft.vm.host };
+  const place = { ...poolRequest(pool), for_vm: draft.vm.id, host: draft.vm.host };
   return withNewVolume(
     draft.vm,
     { size, encrypted: encrypted || undefined, ...place },
@@ -51,8 +50,8 @@ async function send(draft: Draft, options: SaveOptions, volumes: NewVolumes): Pr
   const { id: vm, revision } = draft.vm;
   const { edited } = draft.settings;
   const all = { ...settingsRequest(draft, edited, volumes), revision };
-  // Unlike an apply, a reboot can wait for the guest, and it applies the earlier pending changes.
-  const reboot = async () => options.restart && rebootAndCheck(vm, 0);
+  // Unlike an apply, a reboot applies the earlier pending changes.
+  const reboot = async () => options.restart && rebootAndCheck(vm);
   if (options.restart) await checkCapacity(draft);
 
   if (!needsPlan(draft, options.describe)) {
@@ -62,7 +61,7 @@ async function send(draft: Draft, options: SaveOptions, volumes: NewVolumes): Pr
 
   const { later, now, whole, blockers } = await makePlan(draft, options, volumes);
   if (blockers.length > 0) {
-    if (!options.restart || !options.mayPowerOff) throw new RestartRequired(blockers);
+    if (!options.restart) throw new RestartRequired(blockers);
     const applied = await api("vm_apply", { vm, body: { ...whole, allow_restart: true } });
     return async () => applied;
   }

@@ -1,5 +1,6 @@
 import { CalendarClockIcon, PencilIcon, PlayIcon } from "lucide-react";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { BackupSchedule } from "~/api/generated/schema";
 import { useApi, useItems } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
@@ -105,7 +106,7 @@ function scheduleActions(schedule: BackupSchedule): Action[] {
       name,
       operation: "backup_schedule_delete",
       description: "The schedule's backups are kept and no longer expire.",
-      losses: [`Future backups by ${name}`],
+      requests: [planned("backup_schedule_delete", { schedule: id })],
       onSubmit: () => api("backup_schedule_delete", { schedule: id }),
     }),
   ];

@@ -8,6 +8,8 @@ import type {
 } from "~/api/generated/schema";
 import { selectedProject } from "~/api/project";
 import { useItems } from "~/api/queries";
+import { useProposedPool } from "~/api/storage";
+import { chosenPool } from "~/components/PoolField";
 import { sourceNetworks } from "~/format/imports";
 import { type Cutover, sourceNames } from "~/forms/import-plan-fields";
 import { useForm } from "~/ui/use-form";
@@ -21,7 +23,7 @@ export interface Draft extends Cutover {
   mode: ImportMode;
   start_after_copy: boolean;
   skip_blocked: boolean;
-  anti_spoofing: boolean;
+  anti_spoofing?: boolean;
   new_identity: boolean;
   vmware_tools: boolean;
 }
@@ -32,11 +34,10 @@ export function useDraft() {
     name: "",
     source: (sources.length === 1 && sources[0]?.id) || "",
     vms: [],
-    mappings: { project: selectedProject() },
+    mappings: { project: selectedProject(), ...chosenPool(useProposedPool()) },
     mode: "copy",
     start_after_copy: false,
     skip_blocked: false,
-    anti_spoofing: true,
     new_identity: false,
     vmware_tools: true,
     shut_down_sources: false,
@@ -74,10 +75,9 @@ export function planRequest({ vms, vmware_tools, ...draft }: Draft): ImportPlanC
   return {
     ...draft,
     selection: { vms },
-    anti_spoofing: draft.anti_spoofing ? undefined : false,
     no_vmware_tools: !vmware_tools,
     start_after_copy: draft.mode === "copy" && draft.start_after_copy,
     sync_interval_seconds: draft.mode === "warm" ? draft.sync_interval_seconds : undefined,
-    require_snapshot: (draft.mode === "instant" && draft.require_snapshot) || undefined,
+    require_snapshot: draft.mode === "instant" ? draft.require_snapshot : undefined,
   };
 }

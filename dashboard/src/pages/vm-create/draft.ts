@@ -3,6 +3,7 @@ import { api } from "~/api/client";
 import type { DiskBus, Firmware, Os, Vm, VmCreate } from "~/api/generated/schema";
 import { proposedNetwork, useProposedPool } from "~/api/storage";
 import { minimumVolumeSize, withNewVolume } from "~/api/volumes";
+import { chosenPool } from "~/components/PoolField";
 import { cloudInitDraft, cloudInitRequest, privateKeyWarning } from "~/forms/cloud-init-fields";
 import { useForm } from "~/ui/use-form";
 
@@ -95,7 +96,7 @@ export async function createVm(draft: Draft): Promise<{ vm: Vm; volumeTask?: str
   const volume = {
     size: draft.diskSize,
     encrypted: draft.encrypted || undefined,
-    pool: draft.pool || undefined,
+    ...chosenPool(draft.pool),
     host: draft.pool ? undefined : host,
     from_image: draft.source === "disk" ? draft.image : undefined,
   };

@@ -1,6 +1,7 @@
 import { CameraIcon, CopyIcon, HistoryIcon, PencilIcon, TimerIcon } from "lucide-react";
 import { reasonIn, vmSubject } from "~/api/availability";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Snapshot, SnapshotState, Vm } from "~/api/generated/schema";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { PhaseStatus } from "~/components/PhaseStatus";
@@ -92,7 +93,7 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
 }
 
 function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
-  const { name, taken_at } = snapshot;
+  const { name } = snapshot;
   const target = { vm: vm.id, snapshot: name };
   return [
     {
@@ -118,7 +119,7 @@ function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
       name: `snapshot ${name}`,
       operation: "vm_snapshot_delete",
       description: "The current state of the VM does not change.",
-      losses: [`The state of ${vm.name} from ${formatDateTime(taken_at)}`],
+      requests: [planned("vm_snapshot_delete", target)],
       onSubmit: () => api("vm_snapshot_delete", target),
     }),
   ];

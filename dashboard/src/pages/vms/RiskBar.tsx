@@ -68,7 +68,7 @@ function remedy(kind: RiskKind, vms: Vm[], risks: Map<string, Risk>): Action {
     return { label: "Turn on HA", operation: "vm_update", dialog: <HaForm vms={vms} /> };
   if (kind === "pending_changes") {
     const title = titled("Reboot");
-    const reboot = (timeout: number) =>
+    const reboot = (timeout?: number) =>
       requestOfAll(title, vms, async ({ id }) =>
         applyPending(await api("vm_get", { vm: id }), timeout),
       );

@@ -1,4 +1,4 @@
-import { describeError } from "~/api/errors";
+import { describeError, needsConsent } from "~/api/errors";
 import type { Vm } from "~/api/generated/schema";
 import { finishTasks } from "~/api/tasks";
 import { track } from "~/components/track";
@@ -36,15 +36,16 @@ export function requestOfAll(title: string, vms: Vm[], send: Step) {
   report(title, vms, run());
 }
 
-/** Returns a line for each failure. */
+/** Returns a line for each failure. Once the user declines a risk, the other VMs are skipped. */
 async function forEach(vms: Vm[], step: Step, concurrency = CONCURRENCY) {
   const queue = vms.values();
   const failures: string[] = [];
   async function work() {
     for (const vm of queue) {
-      await step(vm).catch((error: unknown) =>
-        failures.push(`${vm.name}: ${describeError(error).message}`),
-      );
+      await step(vm).catch((error: unknown) => {
+        failures.push(`${vm.name}: ${describeError(error).message}`);
+        if (needsConsent(error)) for (const { name } of queue) failures.push(`${name}: Skipped.`);
+      });
     }
   }
   await Promise.all(Array.from({ length: concurrency }, work));

@@ -1,4 +1,5 @@
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Vm } from "~/api/generated/schema";
 import { ConfirmDialog, destructiveAction } from "~/components/ConfirmDialog";
 import type { Action } from "~/components/actions";
@@ -6,10 +7,10 @@ import { track } from "~/components/track";
 import { plural } from "~/format/text";
 import { BatchSummary } from "~/forms/vm-bulk";
 import { PowerDialog } from "~/forms/vm-power";
-import { applyToAll, type Batch, listNames, requestOfAll } from "./apply-to-all";
+import { applyToAll, type Batch, requestOfAll } from "./apply-to-all";
 import { START, type Verb } from "./power-verbs";
 
-export function powerAction(vm: Vm, { can, label, icon, loss }: Verb): Action {
+export function powerAction(vm: Vm, { can, label, icon, warning }: Verb): Action {
   const operation = `vm_${can}` as const;
   if (can === "stop" || can === "reboot") {
     const dialog = (
@@ -23,7 +24,7 @@ export function powerAction(vm: Vm, { can, label, icon, loss }: Verb): Action {
     return { label, icon, operation, can, dialog };
   }
   const send = () => api(operation, { vm: vm.id });
-  if (!loss)
+  if (!warning)
     return { label, icon, operation, can, run: () => track(`${label} ${vm.name}`, send()) };
   return {
     ...destructiveAction({
@@ -31,7 +32,8 @@ export function powerAction(vm: Vm, { can, label, icon, loss }: Verb): Action {
       name: vm.name,
       icon,
       operation,
-      losses: [`${loss} ${vm.name}`],
+      description: warning,
+      requests: [planned(operation, { vm: vm.id })],
       onSubmit: send,
     }),
     can,
@@ -40,7 +42,7 @@ export function powerAction(vm: Vm, { can, label, icon, loss }: Verb): Action {
 
 /** Applies a verb to several VMs. Only a start that skips no VM needs no confirmation. */
 export const forAll = (verb: Verb) => (batch: Batch) => {
-  const { can, label, loss } = verb;
+  const { can, label, warning } = verb;
   const { vms, skipped } = batch;
   const title = `${label} ${plural(vms.length, "VM")}`;
   const run = () => applyToAll(title, vms, (vm) => api(`vm_${can}`, { vm: vm.id }));
@@ -60,9 +62,9 @@ export const forAll = (verb: Verb) => (batch: Batch) => {
       <ConfirmDialog
         title={title}
         submit={label}
-        danger={!!loss}
-        description={can === "delete" && "The volumes of these VMs are kept."}
-        losses={loss ? [`${loss} ${listNames(vms)}`] : []}
+        danger={!!warning}
+        description={warning}
+        requests={warning ? vms.map((vm) => planned(`vm_${can}`, { vm: vm.id })) : undefined}
         onSubmit={run}
       >
         <BatchSummary {...batch} />

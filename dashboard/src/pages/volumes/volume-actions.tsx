@@ -1,6 +1,7 @@
 import { ArrowRightLeftIcon, CheckIcon, LockIcon, Maximize2Icon, XIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Volume } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
@@ -10,15 +11,12 @@ import type { Action } from "~/components/actions";
 import { PoolField } from "~/components/PoolField";
 import { track } from "~/components/track";
 import { withQuotes } from "~/format/text";
-import { formatMib } from "~/format/units";
 import { exportVolumeAction } from "~/forms/export";
 import { renameAction } from "~/forms/rename";
 import { Notice } from "~/ui/Notice";
 import { SelectField } from "~/ui/choice-fields";
 import { SizeField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
-
-export const volumeLoss = ({ name, size }: Volume) => `All data on ${name} (${formatMib(size)})`;
 
 export function volumeActions(volume: Volume): Action[] {
   return [
@@ -81,7 +79,7 @@ export const deleteVolumeAction = (volume: Volume) =>
   destructiveAction({
     name: volume.name,
     operation: "volume_delete",
-    losses: [volumeLoss(volume)],
+    requests: [planned("volume_delete", { volume: volume.id })],
     typedName: volume.name,
     onSubmit: () => api("volume_delete", { volume: volume.id }),
   });
