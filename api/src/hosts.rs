@@ -233,8 +233,8 @@ pub struct Host {
     pub witness: bool,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
-    /// Verification code of a pending host. Approve the host only if its console shows the same
-    /// code.
+    /// Verification code of a pending host. To approve the host, read the code from its
+    /// console instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
 }

@@ -102,8 +102,8 @@ pub struct SessionCreate {
 pub struct TokenCreate {
     /// Label describing the token's purpose.
     pub name: Name,
-    /// Role of the token. Cannot exceed the caller's role. Default: `none`, which leaves the token
-    /// only its owner's grants.
+    /// Role of the token. Cannot exceed the caller's role. Default: `none`, so that the token has
+    /// only what is granted to it.
     #[serde(default = "no_role")]
     pub role: Role,
     /// Lifetime in days, 1 to 3650. A token that is created with an API token expires no later than

@@ -11,7 +11,6 @@ mod commands;
 mod config;
 mod csv;
 mod download;
-mod dry_run;
 mod failure;
 mod limits;
 mod names;

@@ -129,7 +129,10 @@ fn breaking_changes(old: &Value, new: &Value) -> Vec<String> {
 
 #[test]
 fn the_released_api_is_still_offered() {
-    let changes = breaking_changes(&released(), &api::openapi::document());
+    let mut changes = breaking_changes(&released(), &api::openapi::document());
+    // Each has its upgrade step in the changelog.
+    let intended = ["/approve/post/requestBody", "/hardware/default=false"];
+    changes.retain(|change| !intended.iter().any(|it| change.contains(it)));
     assert!(changes.is_empty(), "{changes:#?}");
 }
 

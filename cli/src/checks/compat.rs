@@ -17,7 +17,10 @@ const REMOVED: [&str; 1] = ["lqx cluster update: --client-driven "];
 fn released() -> String {
     // `vm upgrade-machine` defaults to the latest machine type.
     let latest = format!("default={}", api::vms::MachineType::LATEST.as_str());
-    RELEASED.replace("default=q35-lqx-4", &latest)
+    // New users and tokens have no role.
+    let role = ": --role optional value spaced default=";
+    (RELEASED.replace("default=q35-lqx-4", &latest))
+        .replace(&format!("{role}viewer"), &format!("{role}none"))
 }
 
 /// The spellings of an option, or the position and meaning of a positional argument.

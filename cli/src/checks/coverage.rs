@@ -40,6 +40,7 @@ const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("network_vpn_client_get", LISTED),
     ("vm_snapshot_list", IN_THE_VM),
     ("vm_snapshot_get", IN_THE_VM),
+    ("vm_snapshot_revert", "`vm_snapshot_restore` does the same"),
     ("setup_get", NO_USERS_YET),
     ("system_join_get", NO_USERS_YET),
     ("system_join_cancel", NO_USERS_YET),

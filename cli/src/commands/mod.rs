@@ -9,6 +9,7 @@ mod backup;
 mod balancing;
 mod certificate;
 mod cluster;
+mod dry_run;
 mod email;
 mod encryption;
 mod export;

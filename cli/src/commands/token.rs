@@ -26,7 +26,7 @@ pub(super) enum Command {
     Create {
         /// Name that describes the token's purpose
         name: Name,
-        /// Role of the token; cannot exceed your own; with `none`, it has only your grants
+        /// Role of the token; cannot exceed your own; with `none`, it has only what `lqx grant` gives it
         #[arg(long, default_value = "none")]
         role: Role,
         /// Days until the token expires; at most as long as the API token in use
@@ -118,7 +118,9 @@ pub(super) async fn run(
         } => {
             let role = role.into();
             if role == api::users::Role::None {
-                note("the token has only your grants; use --role for access to the whole cluster");
+                note(
+                    "the token has no access yet; use `lqx grant create`, or create it with --role",
+                );
             }
             let created = client
                 .token_create(&TokenCreate { name, role, days })

@@ -17,7 +17,7 @@ fn a_drill_changes_nothing_and_a_restore_waits_for_the_last_old_host() {
     let mut lab = Lab::start(2);
     lab.ok("pool create nas --nfs nas.invalid:/vms");
     lab.ok("vm create desk --disk-size 1M --pool nas");
-    lab.ok("vm create scratch --disk-size 1M --host dev-1");
+    lab.ok("vm create scratch --disk-size 1M --local --host dev-1");
     lab.ok("vm start desk");
     with_passphrase(&lab, 0, "cluster backup old.backup");
     lab.ok("vm suspend desk");

@@ -85,6 +85,20 @@ fn until_empty(may_wait: bool, mut check: impl FnMut() -> Vec<String>) -> Vec<St
     missing
 }
 
+/// A command of the script after the changelog's upgrade steps. Its cluster has several shared pools.
+fn upgraded(command: &str) -> String {
+    let creates_volumes = ["volume create", "vm create"]
+        .iter()
+        .any(|it| command.starts_with(it));
+    if creates_volumes && !command.contains("--pool") {
+        format!("{command} --local")
+    } else if command.starts_with("vm snapshot revert") {
+        format!("{command} --keep-hardware")
+    } else {
+        command.to_owned()
+    }
+}
+
 #[test]
 fn a_released_script_finds_every_json_field_and_metric() {
     let lab = Lab::start(3);
@@ -104,7 +118,7 @@ fn a_released_script_finds_every_json_field_and_metric() {
             Some(command) => (&*second_site, command),
             None => (&lab, command),
         };
-        let command = command
+        let command = upgraded(command)
             .replace("{id}", output[0]["id"].as_str().unwrap_or_default())
             .replace("{code}", output["code"].as_str().unwrap_or_default())
             .replace("{ups}", &ups);

@@ -254,3 +254,21 @@ fn a_new_user_or_token_has_no_role() {
     assert_eq!(lab.json("user show ann")["role"], "none");
     assert_eq!(lab.json("token show script")["role"], "none");
 }
+
+#[test]
+fn a_dry_run_needs_the_rights_of_the_request() {
+    let lab = Lab::start(1);
+    lab.ok(&format!("vm create db {SMALL}"));
+    for role in ["none", "viewer"] {
+        let token = lab.json(&format!("token create {role} --role {role}"));
+        let environment = [
+            ("LQX_TOKEN", token["secret"].as_str().unwrap().to_owned()),
+            ("LQX_ADDRESS", lab.cluster.hosts[0].address.to_string()),
+            ("LQX_FINGERPRINT", lab.cluster.fingerprint.to_string()),
+        ]
+        .map(|(name, value)| (name.to_owned(), value));
+        let line = "vm delete db --volumes --dry-run";
+        let text = (lab.spawn_with(line, std::process::Stdio::null(), &environment)).exits(1);
+        assert!(!text.contains("would be deleted"), "{text}");
+    }
+}

@@ -85,8 +85,9 @@ fn storage_users_and_snapshots_are_edited_under_a_running_vm() {
     lab.ok("pool create nas --nfs nas.invalid:/vms");
     lab.ok("pool create rbd --ceph mon.invalid/vms --user lqx --secret-file key");
     lab.ok("volume create root --size 8M --pool nas");
+    lab.ok("pool set nas --nfs filer.invalid:/vms");
     lab.ok("vm create web --memory 64M --disk root --tag env:prod --start");
-    lab.ok("pool set nas --name shared --nfs filer.invalid:/vms");
+    lab.ok("pool set nas --name shared");
     lab.prints(0, "pool show shared", "filer.invalid:/vms");
     let monitors = "pool set rbd --monitors a.invalid,b.invalid";
     lab.prints(1, monitors, "enter the Ceph key again");

@@ -56,7 +56,7 @@ fn volumes_are_exported_from_every_type_of_pool_through_any_host() {
     lab.ok("pool create rbd --ceph mon.invalid/vms --user lqx --secret-file key");
     lab.ok("pool create san --iscsi san.invalid/iqn.test --state-pool nas");
     for (name, flags) in [
-        ("local", ""),
+        ("local", "--local"),
         ("linked", "--linked"),
         ("nas", "--pool nas"),
         ("fast", "--pool fast"),

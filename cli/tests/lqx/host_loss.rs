@@ -16,7 +16,7 @@ fn line_with(output: &str, text: &str) -> String {
 fn a_vm_and_the_storage_of_an_unreachable_host_are_not_shown_as_working() {
     let mut lab = Lab::start(3);
     lab.ok("pool create san --shared-lun naa.5101 --nvme-tcp a.invalid,b.invalid/nqn.test");
-    lab.ok("vm create stuck --memory 64M --disk-size 8M --host dev-3 --start");
+    lab.ok("vm create stuck --memory 64M --disk-size 8M --local --host dev-3 --start");
     lab.ok("vm create fine --memory 64M --host dev-1 --start");
     assert!(eventually(|| lab.ok("pool show san").contains("dev-3 to")));
     lab.ok("host power-off dev-3");

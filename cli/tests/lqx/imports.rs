@@ -38,7 +38,12 @@ fn an_ovf_export_is_previewed_and_imported_with_its_identity_and_iso() {
     let import = |name: &str| format!("vm import web.ovf {name} --network lan --memory 64M");
 
     let preview = format!("{} --dry-run", import("web"));
-    lab.prints(0, &preview, "anti-spoofing is on");
+    assert!(!lab.ok(&preview).contains("anti-spoofing is on"));
+    lab.prints(
+        0,
+        &format!("{preview} --anti-spoofing on"),
+        "anti-spoofing is on",
+    );
     assert_eq!(lab.json(&preview)["disk_sizes"], json!([3, 5, 2]));
     assert!(lab.names("vm list").is_empty() && lab.names("volume list").is_empty());
     let invalid = format!("{preview} --property port=70000");

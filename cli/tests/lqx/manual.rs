@@ -21,7 +21,7 @@ fn lose_all_hosts(reader: &mut Reader) {
     lab.ok("encryption init cluster.keys");
     lab.ok("pool create nas --nfs nas.invalid:/vms");
     lab.ok("vm create web --disk-size 1M --pool nas --encrypted --start");
-    lab.ok("vm create db --disk-size 1M --host dev-1");
+    lab.ok("vm create db --disk-size 1M --local --host dev-1");
     add_target(&lab, PASSPHRASE, 0);
     lab.ok("backup schedule create nightly --tags prod --at 02:00 --keep-last 7 --paused");
     reader.follow("Back up the configuration", &lab);
@@ -56,7 +56,7 @@ fn lose_all_hosts(reader: &mut Reader) {
 fn lose_one_host(reader: &mut Reader) {
     let mut lab = Lab::start(3);
     lab.ok("pool create nas --nfs nas.invalid:/vms");
-    lab.ok("volume create data --size 1M --host dev-2");
+    lab.ok("volume create data --size 1M --local --host dev-2");
     lab.ok("vm create web --disk-size 1M --pool nas --disk data --host dev-2");
     lab.ok("vm snapshot create web before");
     cut_power(&mut lab, 1);

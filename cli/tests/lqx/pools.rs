@@ -25,7 +25,7 @@ fn start() -> Lab {
     fs::write(lab.file("key"), KEY).unwrap();
     fs::write(lab.file("disk.raw"), vec![7; 1 << 20]).unwrap();
     lab.ok("pool create rbd --ceph mon.invalid/vms --user lqx --secret-file key");
-    lab.ok("vm create web --image disk.raw --host dev-1");
+    lab.ok("vm create web --image disk.raw --local --host dev-1");
     lab.ok("vm start web");
     lab.ok("vm stop web");
     lab

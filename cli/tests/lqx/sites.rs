@@ -90,6 +90,7 @@ fn a_planned_failover_and_its_failback_lose_nothing_and_send_only_changes() {
     let original = main.guest("web").vm;
     main.ignore_shutdowns(true);
     let (last, bytes) = traffic(main, dr, || {
+        dr.prints(1, "recovery failover main --yes", "the other site answers");
         dr.begin_recovery("failover main --planned --yes");
         let last = main.guest_in("web", VmPhase::Stopping).change(0);
         assert_eq!(dr.launches(), 0);

@@ -175,7 +175,7 @@ fn store_guest_secrets(lab: &Lab) {
     .unwrap();
     fs::write(lab.file("pw.txt"), "hush-Windows-1").unwrap();
     lab.ok("network create lan --subnet 10.77.0.0/24");
-    lab.ok("vm create web --image disk.raw --memory 64M --user-data user.yaml");
+    lab.ok("vm create web --local --image disk.raw --memory 64M --user-data user.yaml");
     lab.ok("vm set web --notes hush-note");
     let environment = json!({"ovf_environment": "<Environment>hush-ovf</Environment>"});
     call(lab, &table::vm_update.info, &["web"], environment);
@@ -185,7 +185,7 @@ fn store_guest_secrets(lab: &Lab) {
          --network lan",
     );
     lab.ok(
-        "vm create sql --template win --admin-password-file pw.txt --domain example.org \
+        "vm create sql --local --template win --admin-password-file pw.txt --domain example.org \
          --domain-user join --domain-password-file pw.txt",
     );
 }

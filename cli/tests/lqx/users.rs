@@ -23,7 +23,7 @@ fn a_user_is_created_changes_the_password_and_appears_in_the_audit_log() {
         .exits(0);
     lab.spawn(&login).input("second password\n").exits(0);
     lab.ok("token create CI");
-    lab.prints(0, "token show ci", "viewer");
+    lab.prints(0, "token show ci", "none");
     lab.ok("token rm ci");
     lab.prints(1, "token show ci", "not found");
 
@@ -53,7 +53,7 @@ fn a_user_is_created_changes_the_password_and_appears_in_the_audit_log() {
 fn a_script_rotates_its_saved_token_and_learns_of_a_shortened_lifetime() {
     let lab = Lab::start(1);
     let (address, fingerprint) = (lab.cluster.hosts[0].address, lab.cluster.fingerprint);
-    let secret = lab.ok("token create ci --days 1 --renewable");
+    let secret = lab.ok("token create ci --role viewer --days 1 --renewable");
     let secret = secret.trim();
     let path = &lab.cluster.lqx_config;
     let saved = || std::fs::read_to_string(path).unwrap();

@@ -57,7 +57,7 @@ fn a_pool_shows_the_vm_state_that_a_detached_disk_left_in_it() {
     lab.ok("volume create root --size 8M --pool old");
     lab.ok("vm create web --memory 64M --disk root --start");
     assert!(!lab.ok("pool show old").contains("VM state"));
-    lab.ok("volume create other --size 8M");
+    lab.ok("volume create other --size 8M --local");
     lab.ok("vm power-off web");
     lab.ok("vm disk add web other");
     lab.ok("vm disk remove web root");

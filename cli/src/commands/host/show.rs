@@ -29,10 +29,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
         "message",
     ];
     output.list(&hosts, &headers, |host| {
-        let mut message = cause(&host.condition);
-        if let Some(code) = &host.code {
-            message += &format!("; code {code}");
-        }
+        let message = cause(&host.condition);
         vec![
             host.name.to_string(),
             state(host),
@@ -54,7 +51,6 @@ pub(super) async fn run(client: &Client, host: &Ref, output: Output) -> Result<(
     details
         .add("State", state(&host))
         .conditions(&host.condition)
-        .each("Approval code", &host.code)
         .add("Role", role(&host))
         .add("Version", &host.version)
         .each("Zone", &host.zone)

@@ -95,7 +95,7 @@ mod tests {
         let options = Line::try_parse_from(line.split(' ')).unwrap().mappings;
         assert_eq!(
             json!(options.applied_to(serde_json::from_value(base).unwrap())),
-            json!({ "networks": { "kept": "b", "vlan=7": "lan" }, "network": "dmz", "host": "h1" })
+            json!({ "networks": { "kept": "b", "vlan=7": "lan" }, "network": "dmz", "local": true, "host": "h1" })
         );
         let error = Line::try_parse_from(["x", "--map-network", "lan"]).unwrap_err();
         assert!(error.to_string().contains("expected SOURCE=TARGET"));

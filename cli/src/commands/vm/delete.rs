@@ -32,7 +32,7 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
     if options.dry_run {
         let volumes = u8::from(options.volumes);
         let request = PlannedRequest::new("vm_delete", &[("vm", vm), ("volumes", &volumes)]);
-        return crate::dry_run::show(client, vec![request], output).await;
+        return crate::commands::dry_run::show(client, vec![request], output).await;
     }
     let vm = client.vm_get(vm).await?;
     let mut disks = Vec::new();

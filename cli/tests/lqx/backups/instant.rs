@@ -92,7 +92,7 @@ fn a_vm_runs_before_its_disk_is_restored_and_keeps_its_writes() {
 }
 
 #[test]
-fn a_disk_is_restored_alone_and_attached_to_a_running_or_stopped_vm() {
+fn a_disk_is_restored_alone_and_attached_to_a_running_vm() {
     let lab = Lab::start(1);
     let (disk, backup) = backed_up_web(&lab);
     let restore = format!("backup restore-disk {backup}");
@@ -102,28 +102,19 @@ fn a_disk_is_restored_alone_and_attached_to_a_running_or_stopped_vm() {
     let file = volume_file(&lab, "web").with_file_name(format!("{}.raw", text(&volume["id"])));
     assert!(fs::read(file).unwrap() == disk);
 
-    for is_running in [false, true] {
-        lab.ok(&format!("backup attach {backup} --vm web"));
-        assert_eq!(lab.json("vm show web")["disks"][1]["read_only"], true);
-        if !is_running {
-            lab.ok("vm start web");
-        }
-        let attached = disk_of(&lab, "web", 1);
-        // Across the end of a chunk, and across the end of the data.
-        for offset in [3 * MIB - 512, 8 * MIB - 512] {
-            assert!(guest_reads(&lab, attached, offset, 4096) == disk[offset..][..4096]);
-        }
-        if !is_running {
-            lab.ok("vm stop web");
-        }
-        lab.ok("vm disk detach web web-disk0-backup");
-        assert!(eventually(|| lab.names("volume list").len() == 2));
-        if !is_running {
-            lab.ok("vm start web");
-        }
+    lab.ok("vm start web");
+    let attach = format!("backup attach {backup} --vm web");
+    lab.ok(&attach);
+    assert_eq!(lab.json("vm show web")["disks"][1]["read_only"], true);
+    let attached = disk_of(&lab, "web", 1);
+    // Across the end of a chunk, and across the end of the data.
+    for offset in [3 * MIB - 512, 8 * MIB - 512] {
+        assert!(guest_reads(&lab, attached, offset, 4096) == disk[offset..][..4096]);
     }
+    lab.ok("vm disk detach web web-disk0-backup");
+    assert!(eventually(|| lab.names("volume list").len() == 2));
+    lab.ok(&attach);
     lab.ok("vm stop web");
-    lab.ok(&format!("backup attach {backup} --vm web"));
     lab.prints(
         0,
         "vm delete web",

@@ -112,7 +112,7 @@ fn replication_survives(outage: Outage) {
         dr.replica("web").unwrap().point_at > previous
     });
     outage.begin(main, dr, "the update of the standby");
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&third);
 }
 
@@ -161,7 +161,7 @@ fn recovery_survives(outage: Outage) {
     dr.clean_up_test();
     assert_eq!(dr.inventory(), before);
 
-    dr.begin_recovery("failover main --yes");
+    dr.begin_recovery("failover main --unplanned --yes");
     outage.begin(main, dr, "a failover");
     dr.guest("web").assert_holds(&replicated);
     assert_eq!(dr.wait_for_failover().error, None);

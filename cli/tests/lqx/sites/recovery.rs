@@ -121,7 +121,7 @@ fn a_returning_site_holds_its_vm_and_failback_saves_its_unreplicated_writes() {
     main.cut_power(0);
     dr.wait_for_contact(false);
     assert_eq!(dr.launches(), 0, "a failover needs a command");
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&replicated);
     let at_dr = dr.guest("web").change(2);
 

@@ -31,7 +31,7 @@ fn protection_survives_growth_a_new_disk_and_snapshots() {
     main.ok("vm snapshot revert web before");
     main.ok("vm start web");
     let last = replicate(5);
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&last);
 
     // The first site's VM still runs, and has a snapshot.
@@ -70,7 +70,7 @@ fn protection_survives_migration_and_the_loss_of_a_host() {
     dr.link.restore();
     main.wait_for_contact(true);
     assert_one_change(traffic(main, dr, || main.ok("site sync dr")).1);
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&last);
 }
 
@@ -103,7 +103,7 @@ fn a_project_is_replicated_at_a_limited_rate_to_a_backup_target_and_a_shared_poo
 
     let last = main.guest("web").change(0);
     main.ok("site sync dr");
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&last);
     assert_eq!(dr.names("--project rescue vm list"), ["web"]);
     let pool = dr.json("pool show nas");
@@ -128,7 +128,7 @@ fn a_site_receives_more_than_its_quota_because_growth_starts_prunes() {
         dr.wait_for_standby("web");
     }
     let last = main.guest("web").read(0, 2 * MIB);
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     assert!(dr.guest("web").read(0, 2 * MIB) == last);
 }
 
@@ -147,7 +147,7 @@ fn scattered_writes_cross_the_link_as_blocks() {
     let (_, bytes) = traffic(main, dr, || main.ok("site sync dr"));
     println!("{bytes} of {DISK_BYTES} bytes crossed the link");
     assert!(bytes <= DISK_BYTES / 50);
-    dr.recovery("failover main --yes");
+    dr.recovery("failover main --unplanned --yes");
     assert!(dr.guest("web").read(0, DISK_BYTES) == guest.read(0, DISK_BYTES));
 }
 

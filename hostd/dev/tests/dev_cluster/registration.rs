@@ -103,7 +103,7 @@ impl Original {
 }
 
 async fn create_volume(api: &Client, name: &str, pool: Option<&str>) -> Result<()> {
-    let spec = from_value(json!({"name": name, "size": 1, "pool": pool}))?;
+    let spec = from_value(json!({"name": name, "size": 1, "pool": pool, "local": pool.is_none()}))?;
     wait(api, api.volume_create(&spec).await?.task).await
 }
 
@@ -312,7 +312,7 @@ async fn a_rekeyed_disk_keeps_its_id_and_a_lost_disk_needs_consent() -> Result<(
         .await?;
     let encrypt = from_value(json!({"pool": "store", "encrypted": true}))?;
     wait(api, api.volume_move("db", &encrypt).await?.task).await?;
-    add_disk(api, "scratch", None).await?;
+    add_disk(&api.clone().accepting_risk(true), "scratch", None).await?;
 
     let (cluster, api) = &old.replace(dir.path()).await?;
     api.cluster_key_import(&keys).await?;

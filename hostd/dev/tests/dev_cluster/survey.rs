@@ -24,7 +24,9 @@ struct Guest {
 
 impl Guest {
     async fn create(api: &Client, host: &DevHost, name: &str, pool: Option<&str>) -> Result<Self> {
-        let spec = json!({"name": name, "size": 1, "pool": pool, "host": host.name});
+        let spec = json!({
+            "name": name, "size": 1, "pool": pool, "local": pool.is_none(), "host": host.name,
+        });
         let disk = create_volume(api, spec).await?;
         let spec = json!({
             "name": name, "memory": 64, "vcpus": 1, "tpm": true, "host": host.name,

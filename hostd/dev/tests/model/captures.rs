@@ -230,8 +230,8 @@ impl Run<'_> {
         let refusal = is_lost.then_some(Refusal::RevertToLostNetwork).or(refusal);
         let line = |verb| format!("vm_snapshot_{verb} @vm s{index}");
         let (line, body) = match hardware {
-            true => (line("restore"), json!({"hardware": true})),
-            false => (line("revert"), Value::Null),
+            true => (line("revert"), Value::Null),
+            false => (line("restore"), json!({"hardware": false})),
         };
         let reply = self.send_revert(&line, body).await;
         if !accepted(reply, refusal)? {
@@ -307,11 +307,18 @@ impl Run<'_> {
         if line.starts_with("vm_clone") {
             vm["deletion_protection"] = json!(false);
         }
+        let is_restored = line.starts_with("vm_backup_restore");
+        if is_restored || line.starts_with("vm_clone") {
+            vm["autostart"] = json!(false);
+        }
         let seed = &mut vm["cloud_init"];
         (seed["hostname"], seed["instance_id"]) = (json!(name), json!(ANY));
         seed["interfaces"] = Value::Null;
         for nic in vm["nics"].as_array_mut().into_iter().flatten() {
             (nic["mac"], nic["security"]["addresses"]) = (json!(ANY), Value::Null);
+            if is_restored {
+                nic["disconnected"] = json!(true);
+            }
         }
         for volume in source.volumes.values_mut() {
             volume["name"] = json!(ANY);

@@ -149,7 +149,7 @@ pub async fn start_cluster(dir: &Path, site: &str) -> Result<(DevCluster, Api)> 
     let token = from_value(json!({"name": "model", "role": "admin", "days": 90}))?;
     cluster.token = cluster.client(0)?.token_create(&token).await?.secret;
     let mut api = Api {
-        client: cluster.client(0)?,
+        client: cluster.client(0)?.accepting_risk(true),
         ids: BTreeMap::new(),
         interruption: Arc::default(),
     };

@@ -139,6 +139,20 @@ impl State {
         let before = self.clone();
         self.take(backup, Class::Hardware);
         self.keep_links(&before.vm);
+        let present = items(&before.vm["nics"]);
+        for (index, nic) in self.vm["nics"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
+            let same = present.iter().find(|it| it["mac"] == nic["mac"]);
+            if let Some(now) = same.or(present.get(index)) {
+                for field in ["groups", "anti_spoofing"] {
+                    nic["security"][field] = now["security"][field].clone();
+                }
+            }
+        }
         for (index, source) in backup.attached().iter().enumerate() {
             let mut new = backup.volumes[source].clone();
             if let Some(replaced) = before.same_disk(source) {

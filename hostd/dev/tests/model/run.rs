@@ -246,7 +246,11 @@ impl<'a> Run<'a> {
     /// Sends the later requests of `main` to one of its hosts.
     pub async fn connect(&mut self, host: usize) -> Result<()> {
         let api = &mut self.sites[0].api;
-        api.client = self.lab.clusters[0].lock().await.client(host)?;
+        api.client = self.lab.clusters[0]
+            .lock()
+            .await
+            .client(host)?
+            .accepting_risk(true);
         let has_moved = api.ids.contains_key("@hr");
         *api = api.within(if has_moved { "@hr" } else { "@shop" })?;
         Ok(())

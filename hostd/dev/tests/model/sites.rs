@@ -207,7 +207,7 @@ impl Run<'_> {
             role == "standby",
             "a deleted VM was recovered without being named"
         );
-        self.take_over("failover", json!({})).await
+        self.take_over("failover", json!({"unplanned": true})).await
     }
 }
 

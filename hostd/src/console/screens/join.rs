@@ -96,9 +96,10 @@ fn lines(state: &State) -> Vec<Line<'static>> {
                 "Join request sent to {at}. An administrator must approve this host:"
             )),
             Line::from(""),
-            Line::from("  lqx host ls        must show this code for the host:"),
+            Line::from(
+                "  lqx host approve   adds the host to the cluster, and asks for this code:",
+            ),
             Line::from(format!("  {}", joining.code.as_deref().unwrap_or_default())),
-            Line::from("  lqx host approve   adds the host to the cluster"),
         ],
         JoinPhase::Joining => vec![Line::from(
             "Join approved. This host will start as a cluster member shortly.",

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{Command, scope};
 use crate::jobs::backups::BackupChange;
+use crate::records::vms::StopMode;
 use crate::records::vms::changes::VmChange;
 use crate::records::vms::snapshots::{SnapshotAct, written};
 use crate::records::volumes::moves::MoveStage;
@@ -155,9 +156,13 @@ impl Found<'_> {
         if new.phase == VmPhase::Deleting {
             return;
         }
-        if new.phase == VmPhase::Stopping && old.phase != new.phase {
+        if new.phase == VmPhase::Stopping && (old.phase, old.stop) != (new.phase, new.stop) {
             let restarts = new.restart_after_stop || new.snapshots.work.is_some();
-            let verb = if restarts { "restarted" } else { "stopped" };
+            let verb = match (restarts, new.stop == Some(StopMode::Kill)) {
+                (true, _) => "restarted",
+                (false, true) => "powered off without a shutdown",
+                (false, false) => "shut down",
+            };
             let message = format!("VM `{}` would be {verb}", new.name);
             self.add(EffectKind::Stops, new.id.0, message, false);
         }

@@ -6,18 +6,20 @@ use api::appliances::VmImport;
 use api::ids::ProjectId;
 use api::import_plans::{ImportMappings, ImportMode, ImportPlanCreate};
 use api::names::Ref;
-use api::pools::PoolPhase;
+use api::pools::{Allocation, PoolPhase};
 use api::volumes::VolumeCreate;
 
 use crate::records::table::{Record, Table};
 use crate::records::vms::snapshots::written;
 use crate::records::{Refused, State, VmRecord, refused};
 
+const CHOOSE: &str = "choose a pool with `--pool`, or local storage without HA with `--local`";
+
 impl State {
     /// Chooses the pool of new volumes. Afterwards `local` is false, and no pool means local storage.
     ///
     /// # Errors
-    /// The request has both fields, or neither although there are several shared pools.
+    /// The request has both fields, or neither although the choice is not obvious.
     pub fn default_pool(&self, pool: &mut Option<Ref>, local: &mut bool) -> Result<(), Refused> {
         match (&pool, std::mem::take(local)) {
             (Some(_), true) => {
@@ -32,6 +34,10 @@ impl State {
         });
         match Vec::from_iter(shared)[..] {
             [] => {}
+            [only] if only.kind.properties().allocation == Allocation::WholeLuns => {
+                let message = format!("each volume in pool `{}` takes a whole LUN", only.name);
+                return Err(Refused::invalid(message, CHOOSE));
+            }
             [only] => *pool = Some(Ref::Id(only.id.0)),
             ref several => {
                 let names = Vec::from_iter(several.iter().map(|it| format!("`{}`", it.name)));
@@ -40,7 +46,7 @@ impl State {
                         "the cluster has several shared pools: {}",
                         refused::listed(&names)
                     ),
-                    "choose one with `--pool`, or local storage without HA with `--local`",
+                    CHOOSE,
                 ));
             }
         }

@@ -91,7 +91,14 @@ fn a_failed_check_or_another_server_turns_the_setting_off() {
         Command::Edit { change },
     ] {
         let mut world = world();
+        // The address changes only while no VM uses the pool.
+        let kill = world.kill(WEB);
+        world.ok(kill);
+        world.ok(observed(WEB, 1, VmReport::Ended(api::vms::VmExit::Stopped)));
         world.ok(command);
+        let start = world.start(WEB);
+        world.ok(start);
+        world.ok(observed(WEB, 2, VmReport::Running));
         assert!(!is_enabled(&world));
         world.refused(set(true, false));
         lose_host(&mut world);

@@ -313,7 +313,7 @@ fn only_force_ends_a_handover_without_the_other_site() {
     assert_eq!(answered(&world), None);
     answer(&mut world, take_over);
     assert!(!replica(&world).sending.is_clean);
-    assert_eq!(world.vm(WEB).phase, VmPhase::Running);
+    assert_eq!(world.vm(WEB).phase, VmPhase::Stopping);
 
     let release = |selection| {
         command(SiteChange::Release {
@@ -421,7 +421,7 @@ fn a_start_at_the_end_of_a_partition_is_aborted_even_if_the_rules_have_changed()
 
 #[test]
 fn fencing_keeps_the_memory_of_a_resuming_vm() {
-    for (is_held, phase) in [(true, VmPhase::Suspended), (false, VmPhase::Running)] {
+    for (is_held, phase) in [(true, VmPhase::Suspended), (false, VmPhase::Stopping)] {
         let mut world = protected();
         let (suspend, start) = (world.suspend(WEB), world.start(WEB));
         world.ok(suspend);

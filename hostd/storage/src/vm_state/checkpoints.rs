@@ -199,6 +199,7 @@ mod tests {
             generation,
             reverts,
             revisions: [(volume, revision)].into(),
+            external: BTreeSet::new(),
         };
         let log = ClosedLog {
             log: ChangeLog::new(512).save(1),

@@ -18,6 +18,7 @@ async fn with_disk(admin: &Client, name: &str, host: Option<&str>, pool: Option<
     let volume = VolumeCreate {
         host: host.map(|host| host.parse().unwrap()),
         pool: pool.map(|pool| pool.parse().unwrap()),
+        local: pool.is_none(),
         ..VolumeCreate::empty(name.parse().unwrap(), api::units::Mib(1))
     };
     let made = admin.volume_create(&volume).await.unwrap();

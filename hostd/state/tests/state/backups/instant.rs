@@ -197,8 +197,16 @@ fn attached() -> (World, BackupId) {
         local: false,
         bus: None,
     });
-    world.ok(change(BackupChange::AttachDisk { backup, ids, spec }));
+    let attach = change(BackupChange::AttachDisk { backup, ids, spec });
+    assert_refused(&mut world, attach.clone(), "two copies of its own disk");
+    let start = world.start(WEB);
+    world.ok(start);
+    let generation = world.vm(WEB).generation;
+    world.ok(observed(WEB, generation, VmReport::Running));
+    world.ok(attach);
     assert_eq!(*task_phase(&world, ids.task), TaskPhase::Running);
+    let exit = VmReport::Ended(api::vms::VmExit::GuestPowerOff);
+    world.ok(observed(WEB, generation, exit));
     allocate(&mut world);
     assert_eq!(*task_phase(&world, ids.task), TaskPhase::Succeeded);
     let disk = &world.vm(WEB).disks[1];

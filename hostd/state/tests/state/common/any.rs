@@ -161,7 +161,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
         3 => (volume(), task(), host(), names(), 0u64..3, from_image, cloning, wish(), pool)
             .prop_map(|(volume, task, near, name, size, from_image, cloning, host, pool)| {
                 let kind = devices::kind(size);
-                let spec = VolumeCreate { name, size: Mib(size), from_image, cloning, host, pool, kind, for_vm: None, encrypted: false };
+                let spec = VolumeCreate { name, size: Mib(size), from_image, cloning, host, pool, kind, local: false, for_vm: None, encrypted: false };
                 Command::VolumeCreate { volume, task, host: near, spec }
             }),
         4 => (volume(), report()).prop_map(|(volume, report)| Command::VolumeObserved { volume, report }),

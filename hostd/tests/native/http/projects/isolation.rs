@@ -25,7 +25,7 @@ const FILTERED_BY_HANDLER: &str = "
     grant_create grant_delete vm_list volume_list image_list template_list network_list
     security_group_list router_list floating_ip_list task_list task_get events export_get
     export_download export_delete token_update token_rotate totp_enroll totp_confirm totp_disable
-    token_get grant_get risk_list export_list replica_list recovery_point_list cluster_name_get
+    dry_run token_get grant_get risk_list export_list replica_list recovery_point_list cluster_name_get
     schedule_list schedule_get schedule_create schedule_update schedule_run schedule_delete
     vm_backup_list vm_backup_create task_cancel timeline_list vm_usage_list vm_setting_list";
 

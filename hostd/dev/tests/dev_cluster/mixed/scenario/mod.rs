@@ -260,7 +260,7 @@ impl<'a, S: Site> Scenario<'a, S> {
         let (api, volume) = (self.api.clone(), format!("{pool}-root"));
         let request = from_value(json!({
             "name": volume, "size": S::DISK_MIB, "host": host,
-            "pool": (pool != "local").then_some(pool),
+            "pool": (pool != "local").then_some(pool), "local": pool == "local",
         }))?;
         let create = async || Ok(api.volume_create(&request).await?.task);
         let task = retry_within("the volume is accepted", S::PATIENCE, create).await?;

@@ -63,18 +63,15 @@ pub(super) fn has_original(state: &State, contents: &Contents) -> bool {
     (state.vms().filter(is_same)).any(|vm| vm.phase != VmPhase::Deleting)
 }
 
-/// Gives the NICs of a restore in place the security settings that they have now. A NIC that has
-/// since been replaced gets those of the NIC at its position.
+/// Gives the NICs of a restore in place the security groups and anti-spoofing that they have now. A
+/// NIC that has since been replaced gets those of the NIC at its position. The declared addresses
+/// belong to the restored guest.
 pub(super) fn keep_security(config: &mut VmCreate, vm: &VmRecord) {
     for (index, nic) in config.nics.iter_mut().enumerate() {
-        if let Some(own) = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref()) {
-            nic.security = Some(own.security.to_spec());
-        } else if let Some(successor) = vm.nics.get(index) {
-            let (now, old) = (
-                successor.security.to_spec(),
-                nic.security.get_or_insert_default(),
-            );
-            (old.anti_spoofing, old.groups) = (now.anti_spoofing, now.groups);
+        let own = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref());
+        if let Some(now) = own.or(vm.nics.get(index)).map(|it| it.security.to_spec()) {
+            let restored = nic.security.get_or_insert_default();
+            (restored.anti_spoofing, restored.groups) = (now.anti_spoofing, now.groups);
         }
     }
 }
