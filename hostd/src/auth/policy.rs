@@ -129,6 +129,8 @@ mod tests {
             "totp_disable",
             // Its handler requires the action of the task's operation.
             "task_cancel",
+            // It changes nothing, and authorizes each of its requests.
+            "dry_run",
             // The state machine requires the schedule's action, or the rights of its owner.
             "schedule_create",
             "schedule_update",

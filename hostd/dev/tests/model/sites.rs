@@ -200,7 +200,7 @@ impl Run<'_> {
             (self.outcome).add("plan.problems", "the deleted VM is not listed".to_owned());
         }
         // The request may be refused, or skip the VM.
-        let all = json!({"boot_timeout_seconds": 0});
+        let all = json!({"boot_timeout_seconds": 0, "unplanned": true});
         drop(api.send("recovery_plan_failover @plan", all).await);
         let role = replica(api, "vm", "@vm").await?["role"].take();
         ensure!(
