@@ -151,7 +151,7 @@ pub struct SharedPool {
     /// Its volumes, while it is mounted and known to be the pool.
     files: Arc<Mutex<Option<FileVolumes>>>,
     /// The server and export for which the mount was made.
-    pub(crate) address: Option<PoolKind>,
+    pub(crate) address: Option<Arc<PoolKind>>,
     /// Whether the next probe adds [`GUARD`].
     wants_guard: Arc<AtomicBool>,
     /// Somebody has waited for the server in vain since it was looked at last.
@@ -245,7 +245,7 @@ impl SharedPool {
 
     /// Whether the pool was mounted from another server or export.
     pub(crate) fn is_mounted_elsewhere(&self, kind: &PoolKind) -> bool {
-        self.address.as_ref().is_some_and(|it| it != kind)
+        self.address.as_deref().is_some_and(|it| it != kind)
     }
 
     /// See [`hostd_state::State::excludes_old_releases`]. Takes effect in [`Self::ensure`].

@@ -496,7 +496,7 @@ impl Pools for HostVolumes {
             Some(pool) => pool,
             None => {
                 let mut new = self.new_pool(plan.pool)?;
-                new.address = Some(plan.kind.clone());
+                new.address = Some(Arc::new(plan.kind.clone()));
                 self.shared().entry(plan.pool).or_insert(new).clone()
             }
         };
