@@ -259,6 +259,20 @@ features! {
     FencedVms = 8,
     /// Hosts use a new NFS address at once, and a backup target cannot be in a pool's export.
     NfsAddresses = 8,
+    /// Guests cannot impersonate the management network's servers, or reach its storage.
+    ManagementNetwork = 8,
+    /// Pools are checked against backup targets, former clusters and lost writes.
+    PoolChecks = 8,
+    /// Backups contain shared folders, and record a freeze that failed.
+    CompleteBackups = 8,
+    /// An imported VM starts only once its source has a snapshot, and never beside its source.
+    GuardedImports = 8,
+    /// The answer file of a Windows guest is deleted after the setup.
+    AnswerFileExpiry = 8,
+    /// The cluster stores the recovery keys of its hosts.
+    KeyEscrow = 8,
+    /// Guests that ignore a cluster shutdown are suspended.
+    ShutdownSuspends = 8,
 }
 
 impl State {
