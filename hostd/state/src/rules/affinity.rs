@@ -10,7 +10,8 @@ use api::names::Name;
 use api::units::Mib;
 use api::vms::VmPhase;
 
-use crate::records::{Feature, HostRecord, Refused, State, VmRecord};
+use crate::records::{Feature, HostRecord, NetworkRecord, Refused, State, VmRecord};
+use crate::rules::networks::claims;
 use crate::rules::placement;
 use crate::rules::resource_pools::admission;
 
@@ -72,6 +73,8 @@ enum Wish<'s> {
     /// It is to be where this one is.
     Together(&'s VmRecord),
     Zone(&'s Name),
+    /// This VM of the same host-local network is on another host.
+    Network(&'s VmRecord, &'s Name),
 }
 
 impl fmt::Display for Wish<'_> {
@@ -99,6 +102,11 @@ impl fmt::Display for Wish<'_> {
                 )
             }
             Self::Zone(zone) => write!(f, "the host is not in zone `{zone}`"),
+            Self::Network(other, network) => write!(
+                f,
+                "network `{network}` does not span hosts, so VM `{}` is unreachable on it",
+                other.name
+            ),
         }
     }
 }
@@ -190,21 +198,9 @@ impl State {
 
     /// Whether the VM has a host-local network whose other VMs are all on other hosts.
     fn is_cut_off(&self, vm: &VmRecord, host: &HostRecord) -> bool {
-        let networks = vm.nics.iter().filter_map(|nic| self.network(nic.network));
-        let mut local =
-            networks.filter(|it| it.is_host_local() && self.has(Feature::LocalNetworks));
-        local.any(|network| {
-            let members = self
-                .usage
-                .networks
-                .get(&network.id)
-                .into_iter()
-                .flat_map(|it| it.keys());
-            let others = members
-                .filter(|it| **it != vm.id)
-                .filter_map(|it| self.vm(*it));
+        self.local_networks(vm).any(|network| {
             // Those on a lost or evacuated host are about to move.
-            let mut others = others.take(NEIGHBOURS_MAX).filter(|it| {
+            let mut others = self.neighbours(vm, network).filter(|it| {
                 let stays = self
                     .host(it.host)
                     .is_some_and(|it| placement::serves(it).is_ok());
@@ -215,15 +211,41 @@ impl State {
         })
     }
 
+    fn local_networks<'s>(&'s self, vm: &'s VmRecord) -> impl Iterator<Item = &'s NetworkRecord> {
+        let networks = vm.nics.iter().filter_map(|nic| self.network(nic.network));
+        networks.filter(|it| it.is_host_local() && self.has(Feature::LocalNetworks))
+    }
+
+    fn neighbours<'s>(
+        &'s self,
+        vm: &'s VmRecord,
+        network: &'s NetworkRecord,
+    ) -> impl Iterator<Item = &'s VmRecord> {
+        let others = claims::users(self, network.id).filter(|it| it.id != vm.id);
+        others.take(NEIGHBOURS_MAX)
+    }
+
+    /// A running VM of the project that a host-local network cannot reach. VMs that are meant to
+    /// be apart do not count.
+    fn unreachable_neighbour<'s>(&'s self, vm: &'s VmRecord) -> Option<Wish<'s>> {
+        let is_separated = |other: &&VmRecord| {
+            other.host != vm.host
+                && other.is_up()
+                && self.vms.project(other.id.0) == self.vms.project(vm.id.0)
+                && (vm.affinity.apart.is_none() || other.affinity.apart != vm.affinity.apart)
+        };
+        self.local_networks(vm).find_map(|network| {
+            let other = self.neighbours(vm, network).find(is_separated)?;
+            Some(Wish::Network(other, &network.name))
+        })
+    }
+
     /// Why the VM is not where its user wants it.
     pub fn misplaced(&self, vm: &VmRecord) -> Option<String> {
-        if vm.affinity.is_none() {
-            return None;
-        }
         let host = self.host(vm.host)?;
-        let found = against(self, vm, host);
-        let told = found.iter().take(TOLD_MAX);
-        let told: Vec<String> = told.map(|against| against.what.to_string()).collect();
+        let broken = against(self, vm, host).into_iter().map(|it| it.what);
+        let found = Vec::from_iter(broken.chain(self.unreachable_neighbour(vm)));
+        let told = Vec::from_iter(found.iter().take(TOLD_MAX).map(Wish::to_string));
         let more = match found.len().saturating_sub(told.len()) {
             0 => String::new(),
             more => format!("; and {more} more"),
