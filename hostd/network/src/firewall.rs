@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use api::ids::{HostId, NetworkId};
 use hostd_state::State;
 use hostd_state::records::vms::NicDrops;
+use hostd_state::rules::networks::servers::Servers;
 use hostd_sys::engines;
 use tracing::warn;
 
@@ -40,6 +41,10 @@ pub struct FirewallPlan {
     pub host_addresses: BTreeSet<IpAddr>,
     /// The external addresses of routers, and the floating IPs.
     pub router_addresses: BTreeSet<IpAddr>,
+    /// The hosts' gateways and storage servers.
+    pub servers: Servers,
+    /// The MAC addresses of the NICs that may neither pose as those nor use their storage.
+    pub kept_from_servers: BTreeSet<String>,
     /// Whether OVN runs.
     pub overlays: bool,
     /// The networks for which this host routes, with NAT or a VPN.
@@ -64,6 +69,13 @@ impl FirewallPlan {
             .routers()
             .iter()
             .filter_map(|router| Some(router.external_address()?.addr()));
+        let management = state
+            .networks()
+            .filter(|it| state.is_management_network(it));
+        let management = BTreeSet::from_iter(management.map(|it| it.id));
+        let nics = state.vms().flat_map(|vm| &vm.nics);
+        let kept =
+            nics.filter(|it| management.contains(&it.network) && state.guards_servers_from(it));
         Self {
             host,
             policy: Policy::of(state),
@@ -75,6 +87,8 @@ impl FirewallPlan {
                 .chain(state.floating_ips().keys().copied())
                 .map(IpAddr::V4)
                 .collect(),
+            servers: state.servers(),
+            kept_from_servers: kept.map(|nic| nic.mac.clone()).collect(),
             overlays: state.has_overlays(),
             routed: routed.map(|network| network.id).collect(),
             saturated: BTreeSet::new(),

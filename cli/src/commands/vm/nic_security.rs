@@ -66,7 +66,8 @@ pub(super) async fn run(client: &Client, args: Security, output: Output) -> Resu
         spec.addresses = args.address;
     }
     spec.anti_spoofing = args.anti_spoofing.unwrap_or(spec.anti_spoofing);
-    if spec != security.to_spec() {
+    // Confirming anti-spoofing ends the exemption of a NIC from an earlier version.
+    if spec != security.to_spec() || args.anti_spoofing == Some(true) {
         security = client.vm_nic_security_set(&args.vm, &mac, &spec).await?;
     }
     let names = Names::load(client, output, &[Kind::SecurityGroup]).await?;

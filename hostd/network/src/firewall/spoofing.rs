@@ -1,4 +1,5 @@
-//! Drops frames with a forged source before the bridge learns from them.
+//! Drops frames with a forged source before the bridge learns from them, and frames to the hosts'
+//! storage.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use ipnet::{IpNet, Ipv6Net};
 
 use super::FirewallPlan;
 use super::drops::{self, verdict};
-use super::script::{Table, set};
+use super::script::{Table, family, set};
 use crate::policy::{Port, mac_text};
 
 /// The target of a neighbor advertisement (RFC 4861 §4.4). nft 1.0.6 has no name for the field.
@@ -67,8 +68,12 @@ pub(super) fn render(plan: &FirewallPlan, table: &mut Table) {
     {
         render_reserved(plan, network, table);
     }
+    let is_kept = |port: &Port| plan.kept_from_servers.contains(&mac_text(port.mac));
+    if ports.iter().any(|port| is_kept(port)) {
+        render_servers(plan, table);
+    }
     for port in &ports {
-        render_port(port, table);
+        render_port(port, is_kept(port), table);
     }
     let targets = ports
         .iter()
@@ -90,13 +95,14 @@ fn advertises(prefix: Ipv6Net) -> String {
     }
 }
 
-fn render_port(port: &Port, table: &mut Table) {
+fn render_port(port: &Port, is_kept_from_servers: bool, table: &mut Table) {
     let (mac, wrong_mac) = (mac_text(port.mac), verdict(DropReason::MacAddress));
     let mut rules = vec![
         format!("ether saddr != {mac} {wrong_mac}"),
         format!("arp saddr ether != {mac} {wrong_mac}"),
         "jump guard".to_owned(),
     ];
+    rules.extend(is_kept_from_servers.then(|| "jump storage".to_owned()));
     let mut sources = Vec::new();
     for prefix in port.prefixes() {
         match prefix {
@@ -115,6 +121,8 @@ fn render_port(port: &Port, table: &mut Table) {
         rules.push("icmpv6 type nd-neighbor-advert goto pinned".to_owned());
         rules.extend(sources);
     }
+    // A guest that is such a server has declared the address, and was accepted above.
+    rules.extend(is_kept_from_servers.then(|| "jump servers".to_owned()));
     // A guest with neither groups nor declared addresses may configure any free address itself.
     let pinned = !port.declared.is_empty() || (port.assigned.is_some() && !port.groups.is_empty());
     rules.push(match pinned {
@@ -122,6 +130,16 @@ fn render_port(port: &Port, table: &mut Table) {
         false => format!("goto reserved_{}", port.network.0.simple()),
     });
     table.chain(&format!("from_{}", port.name()), &rules);
+}
+
+fn render_servers(plan: &FirewallPlan, table: &mut Table) {
+    let drop = verdict(DropReason::Storage);
+    let rules = plan.servers.storage.iter().map(|(address, port)| {
+        let ip = family(*address);
+        format!("{ip} daddr {address} meta l4proto {{ 6, 17 }} th dport {port} {drop}")
+    });
+    table.chain("storage", &Vec::from_iter(rules));
+    drop_sources("servers", plan.servers.addresses.clone(), table);
 }
 
 /// Drops the addresses that are known to belong to someone on the network.
@@ -141,9 +159,12 @@ fn render_reserved(plan: &FirewallPlan, network: NetworkId, table: &mut Table) {
             .flatten()
             .map(IpAddr::V4),
     );
+    drop_sources(&format!("reserved_{}", network.0.simple()), reserved, table);
+}
+
+fn drop_sources(name: &str, mut reserved: BTreeSet<IpAddr>, table: &mut Table) {
     reserved.retain(|address| !address.is_unspecified());
-    let name = format!("reserved_{}", network.0.simple());
-    table.address_sets(&name, &reserved);
+    table.address_sets(name, &reserved);
     let taken = verdict(DropReason::IpAddress);
     let mut rules = vec![
         format!("ip saddr @{name}_ip {taken}"),
@@ -160,5 +181,5 @@ fn render_reserved(plan: &FirewallPlan, network: NetworkId, table: &mut Table) {
     if !targets.is_empty() {
         rules.push(format!("{NA_TARGET} {} {taken}", set(targets)));
     }
-    table.chain(&name, &rules);
+    table.chain(name, &rules);
 }

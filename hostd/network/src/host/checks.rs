@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use api::host_network::HostNetwork;
 use api::system::{AddressMode, NetworkSettings};
 use api::{ApiError, ErrorCode};
-use hostd_state::records::networks::{HostNetworkReport, UplinkReport};
+use hostd_state::records::networks::{HostLan, HostNetworkReport, UplinkReport};
 use hostd_state::transitions::networks::uplinks::VLANS;
 use ipnet::IpNet;
 
@@ -294,14 +294,76 @@ pub fn report(host: &HostNetwork, settings: &NetworkSettings) -> HostNetworkRepo
         addresses: management.into_iter().chain(others).cloned().collect(),
         migration: migration.and_then(|it| Some(parse_address(it.addresses.first()?).ok()?.addr())),
         dhcp: settings.address == AddressMode::Dhcp,
+        lan: Some(lan(host, settings)),
     }
+}
+
+/// The caller adds the addresses of the storage servers.
+fn lan(host: &HostNetwork, settings: &NetworkSettings) -> HostLan {
+    let mut lan = HostLan::default();
+    let management = (settings.nic.as_ref().or(host.nic.as_ref())).map(|it| (it, settings.vlan));
+    let others = settings.interfaces.iter().map(|it| (&it.uplink, it.vlan));
+    for (uplink, vlan) in others.chain(management) {
+        match vlan {
+            Some(vlan) => lan.vlans.insert(vlan),
+            None => lan.untagged.insert(uplink.clone()),
+        };
+    }
+    // A network may name the same cable by an alias, by its uplink, or by another NIC of the bond.
+    let nics = (host.nics.iter()).map(|it| Vec::from_iter(it.aliases.iter().chain([&it.name])));
+    let uplinks =
+        (settings.uplinks.iter()).map(|it| Vec::from_iter(it.nics.iter().chain([&it.name])));
+    for names in nics.clone().chain(uplinks).chain(nics) {
+        if names.iter().any(|it| lan.untagged.contains(*it)) {
+            lan.untagged.extend(names.into_iter().cloned());
+        }
+    }
+    let ipv6 = settings.ipv6.iter().flat_map(|it| &it.gateway);
+    let gateways = host.gateway.iter().chain(ipv6);
+    lan.gateways = gateways.filter_map(|it| it.parse().ok()).collect();
+    lan
 }
 
 #[cfg(test)]
 mod tests {
-    use api::host_network::{HostInterface, Uplink};
+    use api::host_network::{HostInterface, NicStatus, Uplink};
 
     use super::*;
+
+    #[test]
+    fn the_report_has_every_name_of_the_segments_with_an_interface() {
+        let nic = |name: &str, alias: &str| NicStatus {
+            name: name.into(),
+            aliases: vec![alias.into()],
+            ..NicStatus::default()
+        };
+        let host = HostNetwork {
+            nics: vec![nic("a", "eth0"), nic("b", "eth1"), nic("c", "eth2")],
+            nic: Some("eth0".into()),
+            gateway: Some("192.0.2.1".into()),
+            ..HostNetwork::default()
+        };
+        let settings = NetworkSettings {
+            uplinks: vec![Uplink {
+                name: "lan".into(),
+                nics: vec!["a".into(), "b".into()],
+                ..Uplink::default()
+            }],
+            interfaces: vec![HostInterface {
+                uplink: "c".into(),
+                vlan: Some(30),
+                ..HostInterface::default()
+            }],
+            ..NetworkSettings::default()
+        };
+        let lan = report(&host, &settings).lan.unwrap();
+        assert_eq!(
+            Vec::from_iter(lan.untagged),
+            ["a", "b", "eth0", "eth1", "lan"]
+        );
+        assert_eq!(lan.vlans, [30].into());
+        assert_eq!(lan.gateways, [IpAddr::from([192, 0, 2, 1])].into());
+    }
 
     #[test]
     fn bad_settings_are_refused_with_the_cause() {

@@ -200,6 +200,8 @@ pub fn firewall_plan(networks: &[&NetworkPlan]) -> FirewallPlan {
             .collect(),
         host_addresses: BTreeSet::new(),
         router_addresses: BTreeSet::new(),
+        servers: Default::default(),
+        kept_from_servers: BTreeSet::new(),
         overlays: false,
         routed: routed.map(|it| it.network).collect(),
         saturated: BTreeSet::new(),

@@ -138,6 +138,26 @@ pub struct HostNetworkReport {
     /// Whether the management address comes from DHCP. Reported from cluster level 4.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dhcp: bool,
+    /// Reported from cluster level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lan: Option<HostLan>,
+}
+
+/// The segments in which a host has an interface, and the servers that it uses.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct HostLan {
+    /// All names of the uplinks and NICs that carry an untagged interface.
+    pub untagged: BTreeSet<String>,
+    /// The VLANs of the other interfaces.
+    pub vlans: BTreeSet<u16>,
+    /// The default gateways.
+    #[cfg_attr(test, schema(value_type = Vec<String>))]
+    pub gateways: BTreeSet<IpAddr>,
+    /// The addresses of the storage servers that have names.
+    #[cfg_attr(test, schema(value_type = BTreeMap<String, Vec<String>>))]
+    pub resolved: BTreeMap<String, BTreeSet<IpAddr>>,
 }
 
 /// An uplink or NIC of a host.
@@ -162,6 +182,10 @@ pub(crate) struct Tables {
     /// The NICs whose static addresses have changed since their guests booted.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) booted: BTreeMap<String, Booted>,
+    /// The MAC addresses of the NICs from before level 8 whose anti-spoofing does not yet protect
+    /// the [`crate::rules::networks::servers`].
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unguarded: BTreeSet<String>,
     /// The certificate that each host presents on OVN's control connections.
     pub(crate) certificates: BTreeMap<HostId, String>,
     pub(crate) central: Option<HostId>,

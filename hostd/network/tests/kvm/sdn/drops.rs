@@ -1,7 +1,7 @@
 //! What the firewall records of the frames that anti-spoofing drops.
 
 use hostd_state::records::vms::DropReason::{
-    DhcpReply, DoubleTag, IpAddress, MacAddress, RouterAdvertisement,
+    DhcpReply, DoubleTag, IpAddress, MacAddress, RouterAdvertisement, Storage,
 };
 use hostd_state::records::vms::{DropReason, NicDrops};
 
@@ -84,6 +84,39 @@ fn the_address_of_a_neighbor_is_recorded_and_a_free_one_is_not() {
     assert_eq!(recorded(&lab), []);
     assert!(!sender.delivers(&from(3), &receiver));
     assert_eq!(recorded(&lab), [drops(IpAddress)]);
+}
+
+#[test]
+fn a_guest_neither_poses_as_a_server_of_the_hosts_nor_uses_its_storage() {
+    let Some(mut lab) = Lab::new(Backend::Bridge, 1) else {
+        return;
+    };
+    let guests = [0, 0].map(|host| lab.add_guest(host, 0));
+    let [sender, receiver] = guests.each_ref().map(wire);
+    lab.port(0).declared.clear();
+    lab.apply();
+    let (guest, nas) = ([10, 0, 0, 2], [10, 0, 0, 50]);
+    let to_port = |[high, low]: [u8; 2]| ipv4(guest, nas, 17, &[4, 0, high, low, 0, 8, 0, 0]);
+    let [nfs, smb] = [2049_u16, 445].map(|port| own(&[], &to_port(port.to_be_bytes())));
+    let as_nas = own(&[], &udp(nas, EVERYONE));
+    passes(|| sender.delivers(&nfs, &receiver) && sender.delivers(&as_nas, &receiver));
+
+    let guard = |lab: &mut Lab| {
+        let mut plan = lab.firewall_plan(0);
+        plan.servers.addresses.insert(nas.into());
+        plan.servers.storage.insert((nas.into(), 2049));
+        plan.kept_from_servers.insert("02:00:00:00:00:02".into());
+        let host = &mut lab.hosts[0];
+        host.net.enter(|| host.firewall.apply(&plan)).unwrap();
+    };
+    guard(&mut lab);
+    assert!(!sender.delivers(&nfs, &receiver) && !sender.delivers(&as_nas, &receiver));
+    assert_eq!(recorded(&lab), [drops(IpAddress), drops(Storage)]);
+    assert!(sender.delivers(&smb, &receiver));
+
+    lab.port(0).declared.push("10.0.0.50/32".parse().unwrap());
+    guard(&mut lab);
+    assert!(sender.delivers(&as_nas, &receiver));
 }
 
 #[test]

@@ -247,6 +247,8 @@ impl Lab {
                 .map(|last| [192, 0, 2, last].into())
                 .collect(),
             router_addresses: BTreeSet::new(),
+            servers: Default::default(),
+            kept_from_servers: BTreeSet::new(),
             overlays: self.backend == Backend::Ovn,
             routed: BTreeSet::new(),
             saturated: BTreeSet::new(),

@@ -19,6 +19,7 @@ use serde_json::Value;
 use crate::apply::Command;
 use crate::jobs::sites;
 use crate::records::{Feature, Gather, Meta, Order, Outcome, Refused, State};
+use crate::rules::networks::servers;
 use crate::transitions::step::to_value;
 use crate::transitions::vms::apply::pending;
 use crate::transitions::{Step, images, intents, joining, networks};
@@ -125,6 +126,9 @@ pub(crate) fn raise(step: &mut Step<'_>, level: u32) -> Result<Outcome, Refused>
     }
     if gains(Feature::PendingValues) {
         pending::level_reached(step);
+    }
+    if gains(Feature::ManagementNetwork) {
+        servers::exempt_existing_nics(step.state);
     }
     if gains(Feature::TemplateCopies) {
         images::copy_all_ahead(step);

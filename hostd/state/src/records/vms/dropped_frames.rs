@@ -22,6 +22,8 @@ pub enum DropReason {
     DoubleTag,
     /// The NIC may not use the source IP address.
     IpAddress,
+    /// It is addressed to the storage port of one of the cluster's servers.
+    Storage,
 }
 
 impl DropReason {
@@ -32,6 +34,7 @@ impl DropReason {
         Self::RouterAdvertisement,
         Self::DoubleTag,
         Self::IpAddress,
+        Self::Storage,
     ];
 }
 

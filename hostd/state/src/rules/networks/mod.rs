@@ -1,6 +1,7 @@
 //! Validates subnets, addresses and a NIC's security settings, and derives a network's phase.
 
 pub(crate) mod claims;
+pub mod servers;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

@@ -114,7 +114,13 @@ fn is_free(state: &State, vm: &VmRecord, nic: &Nic, address: IpAddr) -> bool {
     if others.any(|it| it.address == address) || hosts.any(|peer| peer.address.ip() == address) {
         return false;
     }
-    let (IpAddr::V4(address), Some(network)) = (address, state.network(nic.network)) else {
+    let network = state.network(nic.network);
+    if network.is_some_and(|it| state.is_management_network(it))
+        && state.servers().addresses.contains(&address)
+    {
+        return false;
+    }
+    let (IpAddr::V4(address), Some(network)) = (address, network) else {
         return true;
     };
     let mut reservations = network.services.reservations.iter();

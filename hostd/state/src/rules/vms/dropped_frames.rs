@@ -129,6 +129,7 @@ pub(crate) fn condition(state: &State, vm: &VmRecord) -> Option<Condition> {
         DropReason::DhcpReply => "the replies of a DHCP server or relay",
         DropReason::RouterAdvertisement => "IPv6 router advertisements or redirects",
         DropReason::DoubleTag => "frames with two VLAN tags",
+        DropReason::Storage => "connections to a storage server of the cluster",
         DropReason::IpAddress => {
             "packets whose source IP address is undeclared or belongs to others"
         }

@@ -40,7 +40,12 @@ pub(crate) fn set_security(
             mac,
         ));
     };
-    nic.security = security(step.state, id, mac, Some(spec))?;
+    let wanted = security(step.state, id, mac, Some(spec))?;
+    // An exemption ends when anti-spoofing is confirmed, not with a change of groups or addresses.
+    if wanted == nic.security || wanted.anti_spoofing != nic.security.anti_spoofing {
+        step.state.sdn.unguarded.remove(&nic.mac);
+    }
+    nic.security = wanted;
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
 }
@@ -55,6 +60,7 @@ pub(crate) fn vm_changed(state: &mut State, before: Option<&VmRecord>, after: Op
         {
             state.sdn.addresses.remove(&nic.mac);
             state.sdn.booted.remove(&nic.mac);
+            state.sdn.unguarded.remove(&nic.mac);
         }
     }
     match after.filter(|_| state.has(Feature::Addresses)) {
