@@ -331,9 +331,13 @@ impl Overlays for FileVolumes {
     }
 
     async fn count_kept(&self, vm: VmId, number: u32) -> Result<u8, Fault> {
-        let paths = self.firmware.kept(vm, number).map(|it| it.1);
+        let firmware = self.firmware.clone();
         let count = |it: &PathBuf| it.try_exists().map(u8::from).map_err(at("read", it));
-        blocking(move || paths.iter().map(count).sum::<Result<u8, StorageError>>()).await
+        blocking(move || {
+            let paths = firmware.kept(vm, number).map(|it| it.1);
+            paths.iter().map(count).sum::<Result<u8, StorageError>>()
+        })
+        .await
     }
 
     async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {

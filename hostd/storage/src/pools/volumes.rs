@@ -171,8 +171,20 @@ impl Volumes for HostVolumes {
     }
 
     async fn tpm(&self, vm: VmId) -> Result<TpmState, Fault> {
-        self.in_home(vm, Need::Current, |home| home.open_tpm())
-            .await
+        let pool = self.places.of_vm(vm);
+        // Older releases would take an interrupted fence for a new TPM.
+        let is_fenced = self.places.query(|state| {
+            let is_nfs = matches!(state.pool(pool?)?.kind, api::pools::PoolKind::Nfs { .. });
+            Some(is_nfs && state.has(hostd_state::Feature::PoolChecks))
+        });
+        self.in_home(vm, Need::Current, move |home| {
+            let state = home.open_tpm()?;
+            if is_fenced == Some(true) {
+                state.fence()?;
+            }
+            Ok(state)
+        })
+        .await
     }
 
     async fn remove_tpm(&self, vm: VmId) -> Result<(), Fault> {

@@ -49,7 +49,9 @@ impl VmHome {
             state.uefi_variables = Format::Variables.read(&path, key.as_ref())?;
         }
         if tpm {
-            state.tpm_state = Format::Tpm.read(&self.tpm_path(), key.as_ref())?;
+            // The file is briefly absent while a starting VM fences it.
+            let attempt = || Format::Tpm.read(&self.tpm_path(), key.as_ref());
+            state.tpm_state = attempt()?.map_or_else(attempt, |it| Ok(Some(it)))?;
         }
         Ok(state)
     }

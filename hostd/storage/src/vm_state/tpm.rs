@@ -4,6 +4,7 @@
 //! DATA/firmware/<vm>.tpm/lock              held by whoever uses what is beside it
 //! DATA/firmware/<vm>.tpm/state/            the TPM process' own: it sees nothing else of the host's disks
 //!                          tpm2-00.permall   all of it, for whoever copies it while the VM is down
+//! DATA/firmware/<vm>.tpm/fence.<uuid>/     only while `state` is being replaced: see `TpmState::fence`
 //! ```
 //! The TPM process writes it anew under another name and renames it. It does not wait until that is on disk, and a guest may have
 //! sealed the key of its disk with what was just made: so the folder is one whose changes are durable before the call that makes them
@@ -11,15 +12,20 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
+use std::os::unix::fs::{
+    DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown,
+};
 use std::path::{Path, PathBuf};
 
 use api::ids::VmId;
 use rustix::fs::{IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
+use uuid::Uuid;
 use vmm::crypt::Key;
 use zeroize::Zeroizing;
 
+use super::firmware::write_or_remove;
+use super::firmware_state::read;
 use crate::error::{StorageError, at};
 use crate::file::Opener;
 use crate::file::{open_locked, sync_folder};
@@ -75,6 +81,38 @@ impl TpmState {
         }
     }
 
+    /// Moves the state into a new directory of the same name. The TPM process holds no NFS lock on
+    /// the files that it writes, so a host that was cut off can complete a write when it returns.
+    /// Its requests name the former directory and file by their handles, which are stale afterwards.
+    ///
+    /// NFS cannot exchange two directories, so `state` is briefly absent; see [`complete_fence`].
+    /// If this host is cut off meanwhile, its own late renames name a work directory that its
+    /// successor has removed.
+    pub(crate) fn fence(&self) -> Result<(), StorageError> {
+        let own = self.folder.parent().unwrap_or(&self.folder);
+        let earlier = fences(own).map_err(at("read", own))?;
+        let work = own.join(format!("{FENCE}{}", Uuid::now_v7()));
+        let (partial, new) = (work.join("partial"), work.join("new"));
+        let mut private = DirBuilder::new();
+        let created = private.recursive(true).mode(0o700).create(&partial);
+        created.map_err(at("create", &partial))?;
+        let content = read(&self.folder.join(PERMANENT))?;
+        write_or_remove(&partial.join(PERMANENT), content.as_deref())?;
+        fs::rename(&partial, &new).map_err(at("rename", &partial))?;
+        sync_folder(&work)?;
+        sync_folder(own)?;
+        // This fails once the lock is lost. So a successor will list `work`, and is not in `earlier`.
+        let written = self.lock.write_all_at(b"\n", 0);
+        (written.and_then(|()| self.lock.sync_data())).map_err(at("confirm the lock of", own))?;
+        earlier.iter().for_each(|it| remove_fence(it));
+        fs::rename(&self.folder, work.join("old")).map_err(at("rename", &self.folder))?;
+        complete_fence(own).map_err(at("rename", &new))?;
+        sync_folder(own)?;
+        write_through(&self.folder).map_err(at("set attributes of", &self.folder))?;
+        remove_fence(&work);
+        Ok(())
+    }
+
     /// The mode of files on a server that squashes root, where the daemon must still read them.
     pub const SHARED_MODE: u32 = 0o644;
 
@@ -105,10 +143,54 @@ impl TpmState {
 }
 
 const PERMANENT: &str = "tpm2-00.permall";
+const FENCE: &str = "fence.";
+
+/// The work directories of [`TpmState::fence`] in a VM's folder, the oldest first.
+fn fences(own: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(own)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(FENCE) {
+            found.push(entry.path());
+        }
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// A leftover is harmless, and the next fence removes it.
+fn remove_fence(work: &Path) {
+    if let Err(error) = fs::remove_dir_all(work) {
+        tracing::warn!(path = %work.display(), %error, "could not remove a former TPM state");
+    }
+}
+
+/// Puts the copy of an interrupted [`TpmState::fence`] in place of an absent `state`. Needs no lock,
+/// because a rename never replaces a directory that has files.
+fn complete_fence(own: &Path) -> io::Result<()> {
+    let state = own.join("state");
+    if state.try_exists()? || !own.try_exists()? {
+        return Ok(());
+    }
+    for work in fences(own)?.iter().rev() {
+        match fs::rename(work.join("new"), &state) {
+            Err(_) if state.exists() => break,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            renamed => return renamed,
+        }
+    }
+    Ok(())
+}
 
 /// All that a VM's TPM keeps when it is off, in the folder of these folders. It is replaced as a whole.
+///
+/// Blocks: it completes an interrupted fence, so that no caller takes the VM for one without a state.
 pub(crate) fn permanent(folder: &Path, vm: VmId) -> PathBuf {
-    folder.join(format!("{vm}.tpm/state/{PERMANENT}"))
+    let own = folder.join(format!("{vm}.tpm"));
+    if let Err(error) = complete_fence(&own) {
+        tracing::warn!(%vm, %error, "could not check a TPM state for an interrupted fence");
+    }
+    own.join("state").join(PERMANENT)
 }
 
 /// Where they are.
@@ -140,6 +222,7 @@ impl TpmStates {
     pub(crate) fn open_with(&self, vm: VmId, open: Opener) -> Result<TpmState, StorageError> {
         let own = self.path(vm);
         let (lock, state) = (own.join("lock"), own.join("state"));
+        complete_fence(&own).map_err(at("restore", &state))?;
         if !state.exists() {
             let mut private = DirBuilder::new();
             private.recursive(true).mode(0o700);
@@ -224,6 +307,53 @@ mod tests {
         states.remove(vm).unwrap();
         states.remove(vm).unwrap();
         assert!(!states.path(vm).exists());
+    }
+
+    #[test]
+    fn a_write_that_began_before_a_fence_cannot_reach_the_state() {
+        let data = tempfile::tempdir().unwrap();
+        let (states, vm) = (TpmStates::within(data.path()), VmId::mint());
+        let state = states.open(vm).unwrap();
+        state.fence().unwrap();
+        fs::write(permanent(data.path(), vm), "current").unwrap();
+        // Like an NFS client, the former host holds handles.
+        let former = File::open(&state.folder).unwrap();
+        let mut late = File::create(state.folder.join("TMP2-00.permall")).unwrap();
+        state.fence().unwrap();
+        fs::write(state.folder.join("TMP2-00.permall"), "next").unwrap();
+        late.write_all(b"late").unwrap();
+        rustix::fs::renameat(&former, "TMP2-00.permall", &former, PERMANENT).unwrap_err();
+        assert_eq!(fs::read(permanent(data.path(), vm)).unwrap(), b"current");
+        let next = fs::read(state.folder.join("TMP2-00.permall")).unwrap();
+        assert_eq!(next, b"next");
+        assert!(fences(&states.path(vm)).unwrap().is_empty());
+    }
+
+    #[test]
+    fn an_interrupted_fence_loses_no_state() {
+        let data = tempfile::tempdir().unwrap();
+        let (states, vm) = (TpmStates::within(data.path()), VmId::mint());
+        let (own, folder) = (states.path(vm), states.open(vm).unwrap().folder);
+        let copy = |path: &str, text: &str| {
+            fs::create_dir_all(own.join(path)).unwrap();
+            fs::write(own.join(path).join(PERMANENT), text).unwrap();
+        };
+        copy("state", "seeds");
+        copy("fence.1/new", "outdated");
+        copy("fence.3/partial", "se");
+        let stored = || fs::read(folder.join(PERMANENT)).unwrap();
+        for is_started in [false, true] {
+            copy("fence.2/new", "seeds");
+            fs::remove_dir_all(&folder).unwrap();
+            match is_started {
+                false => drop(permanent(data.path(), vm)),
+                true => drop(states.open(vm).unwrap()),
+            }
+            assert_eq!(stored(), b"seeds");
+        }
+        states.open(vm).unwrap().fence().unwrap();
+        assert_eq!(stored(), b"seeds");
+        assert!(fences(&own).unwrap().is_empty());
     }
 
     #[test]
