@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 /// The file's name on the state partition.
 pub const FILE: &str = "host.toml";
-/// An empty file beside [`FILE`] that offers this host's blank disks to the replicated pool. It is
+/// A file beside [`FILE`] that offers this host's blank disks to the replicated pool. It is
 /// not a key in that file, because older versions refuse unknown keys.
 pub const CONTRIBUTE_DISKS_FILE: &str = "contribute-blank-disks";
 

@@ -143,3 +143,43 @@ fn native_snapshots_and_state_volumes_follow_their_vm() {
     lab.ok("vm snapshot delete web first");
     assert!(!disk("web-disk0").with_extension("1").exists());
 }
+
+#[test]
+fn hosts_follow_a_new_nfs_address_and_report_an_outdated_copy() {
+    let lab = Lab::start(1);
+    let export = |server: &str| lab.file("cluster/exports").join(server);
+    let copy = |from: &str, to: &str| {
+        let mut cp = std::process::Command::new("cp");
+        let copied = cp.arg("-a").args([export(from), export(to)]).status();
+        assert!(copied.unwrap().success());
+    };
+    let counter = |server: &str| {
+        let mut files = fs::read_dir(export(server)).unwrap().flatten();
+        let file = files.find(|it| it.file_name().to_string_lossy().contains("counter"));
+        file.map_or(String::new(), |it| fs::read_to_string(it.path()).unwrap())
+    };
+    let has_alert = || lab.ok("alerts -o json").contains("pool_lost_writes");
+    fs::create_dir_all(export("old.invalid")).unwrap();
+    lab.ok("pool create nas --nfs old.invalid:/vms");
+    lab.ok("vm create db --memory 64M --disk-size 4M --tpm --start");
+    assert!(eventually(|| !counter("old.invalid").is_empty()));
+    lab.ok("vm stop db");
+
+    copy("old.invalid", "new.invalid");
+    lab.ok("pool set nas --nfs new.invalid:/vms");
+    lab.ok("vm start db");
+    lab.ok("volume create data --size 4M");
+    let file = format!("volumes/{}.raw", id(&lab, "volume", "data"));
+    let has_volume = ["old.invalid", "new.invalid"].map(|it| export(it).join(&file).exists());
+    assert_eq!(has_volume, [false, true]);
+    assert!(eventually(
+        || counter("new.invalid") > counter("old.invalid")
+    ));
+    assert!(!has_alert());
+    lab.ok("vm stop db");
+
+    lab.ok("pool set nas --nfs old.invalid:/vms");
+    assert!(eventually(has_alert));
+    lab.ok("pool survey nas");
+    assert!(eventually(|| !has_alert()));
+}

@@ -88,8 +88,8 @@ pub(crate) fn cpu() -> HostCpu {
     }
 }
 
-/// Links each shared pool to a subdirectory of the first path. The pool's server is never
-/// contacted. The second path is the host's directory.
+/// Links each shared pool to a subdirectory of the first path: the one named like its server if that
+/// exists, or else its own. The server is never contacted. The second path is the host's directory.
 #[derive(Debug)]
 pub(crate) struct SimulatedNfs(pub(crate) PathBuf, pub(crate) PathBuf);
 
@@ -104,6 +104,11 @@ impl Mounts for SimulatedNfs {
     fn mount(&self, _: HostId, plan: &PoolPlan, target: &Path) -> Result<(), PoolError> {
         if target.is_symlink() {
             return Ok(());
+        }
+        if let api::pools::PoolKind::Nfs { server, .. } = &plan.kind
+            && self.0.join(server).is_dir()
+        {
+            return link(&self.0.join(server), target);
         }
         link(&self.0.join(plan.pool.to_string()), target)
     }

@@ -74,6 +74,7 @@ pub(super) fn evaluate(
             .flatten(),
     );
     alerts.extend(state.pools().filter_map(|pool| failed_paths(state, pool)));
+    alerts.extend(state.pools().filter_map(lost_writes));
     alerts.extend(super::datastores::alerts(state, now));
     alerts.extend(replicated_pool(state).into_iter().flatten());
     alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
@@ -281,6 +282,20 @@ fn block_pool(pool: &PoolRecord, limits: &Thresholds) -> [Option<Alert>; 3] {
             )
         }),
     ]
+}
+
+fn lost_writes(pool: &PoolRecord) -> Option<Alert> {
+    let name = pool.has_lost_writes.then_some(&pool.name)?;
+    let message = format!(
+        "pool `{name}` lacks writes that its server had confirmed: the export is `async` and \
+         its server failed, or it is an earlier copy"
+    );
+    let hint = format!(
+        "power off the pool's VMs; export with `sync`, or set the address of the current copy; \
+         run `lqx pool survey {name}`, and check the guests' data"
+    );
+    let alert = alert("pool_lost_writes", Critical, message, &hint);
+    Some(about(alert, Noun::Pool, pool.id.0, name))
 }
 
 fn failed_paths(state: &State, pool: &PoolRecord) -> Option<Alert> {

@@ -9,14 +9,16 @@ use api::pools::{Medium, PoolKind, PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
 use futures_util::future::join_all;
 use hostd_state::apply::command::storage::StorageChange;
+use hostd_state::jobs::survey::SurveyChange;
 use hostd_state::records::pools::PoolRecord;
 use hostd_state::transitions::pools::lvm::{DiskProgress, LvmChange};
 use hostd_state::{Command, Fault, Report, State};
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
+use crate::storage::counter::CounterPlan;
 use crate::storage::driver::CONNECTING;
 use crate::storage::passes;
 use crate::storage::pools::Pools;
@@ -240,6 +242,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                     warn!(%pool, "evacuating VMs: their pool is reachable from other hosts but not from this host");
                     self.agreed.report(command).await?;
                 }
+                let is_available = outcome.is_ok();
                 if let Some(report) = news(&want, outcome) {
                     match &report {
                         Report::Failed(fault) => {
@@ -249,6 +252,9 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                     }
                     let observed = Command::PoolObserved { pool, host, report };
                     self.agreed.report(observed).await?;
+                }
+                if is_available {
+                    self.check_writes(pool).await?;
                 }
             }
             Step::GiveUp(pool, _) if self.agreed.read(|it| it.delays_deletion(pool.0)) => {}
@@ -272,6 +278,22 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                     self.agreed.report(removed).await?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Reports an NFS export that has lost writes of this host.
+    async fn check_writes(&self, pool: PoolId) -> Result<(), RoundError> {
+        let Some((epoch, vms)) = self.agreed.read(|it| it.write_check(pool, self.host)) else {
+            return Ok(());
+        };
+        // After a reboot, the state can still list VMs that no longer run here.
+        let advances = (self.backends.launcher.list().iter()).any(|it| vms.contains(&it.vm));
+        let plan = CounterPlan { epoch, advances };
+        if self.backends.volumes.lost_writes(pool, plan) == Some(epoch) {
+            error!(%pool, "the NFS export has lost writes that its server had confirmed");
+            let change = SurveyChange::LostWrites { pool, epoch };
+            self.agreed.report(change.command()).await?;
         }
         Ok(())
     }

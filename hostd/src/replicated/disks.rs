@@ -22,6 +22,8 @@ use crate::loops::Pacer;
 use crate::storage::replicated::DiskError;
 
 const CONTRIBUTE_RETRY: Duration = Duration::from_secs(60);
+/// How long a seed's offer lasts. Later, a blank disk may be one that was left out on purpose.
+const CONTRIBUTE_MS: u64 = 24 * 3_600_000;
 
 impl Replicator {
     /// A daemon that has crashed stays down until the next pass.
@@ -109,6 +111,15 @@ impl Replicator {
         let marker = self.state.join(CONTRIBUTE_DISKS_FILE);
         while marker.exists() {
             pacer.next().await;
+            match is_offered(&marker, self.cluster.now().0) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) => {
+                    warn!(%error, "could not check the seed's offer of blank disks");
+                    pacer.pause(CONTRIBUTE_RETRY);
+                    continue;
+                }
+            }
             let pool = self.cluster.read(|state| {
                 let (pool, layout) = state.replicated_pool()?;
                 (layout.stage == Stage::Serving).then_some(pool.id)
@@ -148,5 +159,34 @@ impl Replicator {
             "added this host's blank disks to the replicated pool"
         );
         Ok(())
+    }
+}
+
+/// Whether the offer still holds. The first call stores the time, and a late one removes the marker.
+fn is_offered(marker: &std::path::Path, now_ms: u64) -> std::io::Result<bool> {
+    let Ok(since) = std::fs::read_to_string(marker)?.parse::<u64>() else {
+        hostd_sys::durable::write_private(marker, now_ms.to_string().as_bytes())?;
+        return Ok(true);
+    };
+    let is_current = now_ms.abs_diff(since) < CONTRIBUTE_MS;
+    if !is_current {
+        warn!("the seed's offer of blank disks has expired; add them to the pool explicitly");
+        std::fs::remove_file(marker)?;
+    }
+    Ok(is_current)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seeds_offer_of_disks_expires_after_a_day() {
+        let state = tempfile::tempdir().unwrap();
+        let marker = state.path().join(CONTRIBUTE_DISKS_FILE);
+        std::fs::write(&marker, "").unwrap();
+        let times = [5, CONTRIBUTE_MS + 4, CONTRIBUTE_MS + 5];
+        let offered = times.map(|now| is_offered(&marker, now).unwrap());
+        assert_eq!((offered, marker.exists()), ([true, true, false], false));
     }
 }

@@ -42,7 +42,7 @@ pub mod writer;
 pub use attachment::{Attachment, DiskLayers};
 use convert::{Found, Job};
 pub use file::overlays::{Overlay, Overlays};
-pub use file::{claims, lost_locks, nfs, overlays, shared};
+pub use file::{claims, counter, lost_locks, nfs, overlays, shared};
 #[cfg(any(test, feature = "fixtures"))]
 pub use hostd_convert::fixtures;
 pub use hostd_convert::{

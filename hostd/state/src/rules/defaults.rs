@@ -29,10 +29,15 @@ impl State {
             (Some(_), false) | (None, true) => return Ok(()),
             (None, false) => {}
         }
-        let shared = self.pools().filter(|it| {
-            it.kind.host().is_none() && it.phase != PoolPhase::Deleting && it.evacuation.is_none()
-        });
-        match Vec::from_iter(shared)[..] {
+        // An unavailable pool is still chosen, so that the command refuses it by name.
+        let (shared, evacuated): (Vec<_>, Vec<_>) = (self.pools())
+            .filter(|it| it.kind.host().is_none() && it.phase != PoolPhase::Deleting)
+            .partition(|it| it.evacuation.is_none());
+        match shared[..] {
+            [] if let Some(pool) = evacuated.first() => {
+                let message = format!("the shared pool `{}` is being evacuated", pool.name);
+                return Err(Refused::invalid(message, CHOOSE));
+            }
             [] => {}
             [only] if only.kind.properties().allocation == Allocation::WholeLuns => {
                 let message = format!("each volume in pool `{}` takes a whole LUN", only.name);

@@ -417,3 +417,25 @@ fn a_pool_with_an_unknown_volume_is_not_called_empty() {
     };
     assert!(error.message.contains(&unknown), "{error}");
 }
+
+#[test]
+fn new_disks_do_not_become_local_unasked_while_the_only_pool_is_evacuated() {
+    let world = &mut world();
+    let task = world.task();
+    world.ok(Command::PoolDelete { pool: NEW, task });
+    let kind = json!({"lvm_thin": {"host": "alpha", "disks": ["sdb"]}});
+    let (pool, task) = (PoolId(Uuid::from_u128(81)), world.task());
+    let create = from_value(json!({"name": "thin", "kind": kind})).unwrap();
+    world.ok(Command::PoolCreate {
+        pool,
+        task,
+        spec: create,
+    });
+    let (host, report) = (HOST, Report::Ready);
+    world.ok(Command::PoolObserved { pool, host, report });
+    let command = request(world, OLD, spec("thin"));
+    world.ok(command);
+    let refusal = world.state.default_pool(&mut None, &mut false).unwrap_err();
+    assert!(refusal.to_string().contains("`old` is being evacuated"));
+    world.state.default_pool(&mut None, &mut true).unwrap();
+}

@@ -274,3 +274,40 @@ fn a_pool_is_gone_when_all_hosts_have_given_it_up() {
     assert_eq!(world.state.task(task).unwrap().phase, TaskPhase::Succeeded);
     assert!(world.state.pool(NAS).is_none());
 }
+
+#[test]
+fn lost_writes_are_recorded_until_the_pool_is_surveyed() {
+    use hostd_state::jobs::survey::SurveyChange;
+    let mut world = shared();
+    world.ok(Command::LevelRaise { level: 7 });
+    assert_eq!(world.state.write_check(NAS, HOST), None);
+    world.ok(raise());
+    assert_eq!(world.state.write_check(NAS, HOST), Some((0, Vec::new())));
+    let lost = |epoch| SurveyChange::LostWrites { pool: NAS, epoch }.command();
+    let is_lost = |world: &World| world.state.pool(NAS).unwrap().has_lost_writes;
+    world.ok(lost(0));
+    world.ok(SurveyChange::Start { pool: None }.command());
+    assert!(is_lost(&world));
+
+    world.ok(SurveyChange::Start { pool: Some(NAS) }.command());
+    // A host that was offline during the survey.
+    world.ok(lost(0));
+    assert!(!is_lost(&world));
+    let (epoch, _) = world.state.write_check(NAS, HOST).unwrap();
+    world.ok(lost(epoch));
+    assert!(is_lost(&world));
+}
+
+#[test]
+fn an_unavailable_default_pool_is_refused_and_never_replaced_by_local_storage() {
+    let mut world = world();
+    for host in [HOST, BETA] {
+        world.ok(says(host, Report::Failed(fault("pool_unreachable"))));
+    }
+    let mut create = world.volume_create(ROOT, "root", 64);
+    if let Command::VolumeCreate { spec, .. } = &mut create {
+        (world.state.default_pool(&mut spec.pool, &mut spec.local)).unwrap();
+    }
+    let refusal = world.refused(create);
+    assert!(refusal.contains("cannot reach pool `nas`"), "{refusal}");
+}

@@ -36,6 +36,7 @@ pub(crate) mod incomplete;
 mod mapping;
 mod queries;
 mod revert;
+mod watchers;
 mod writers;
 
 use connection::Connection;
@@ -250,6 +251,9 @@ impl PoolDriver for Ceph {
                 let cause = format!("the Ceph cluster has no data pool `{pool}`");
                 return Err(DriverError::Unusable(cause));
             }
+        }
+        if !founded && !self.is_replicated {
+            self.check_unwatched()?;
         }
         Ok(())
     }

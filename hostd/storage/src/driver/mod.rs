@@ -120,6 +120,10 @@ pub trait Ownership: Send + Sync {
     fn has_lease(&self) -> bool {
         false
     }
+    /// Whether a host of this cluster has accepted the pool.
+    fn is_founded(&self) -> bool {
+        false
+    }
     /// [`hostd_state::State::has_contents`] for this pool.
     fn has_contents(&self, _volume: VolumeId) -> bool {
         true
@@ -365,6 +369,14 @@ pub enum DriverError {
     /// Another cluster has not released the datastore.
     #[error("another cluster uses the datastore, or has not released it")]
     OtherCluster,
+    /// A client has an image of a Ceph pool open that this cluster has not used yet.
+    #[error("another cluster is using the pool: the client {client} has image `{image}` open")]
+    Watched {
+        /// The image.
+        image: String,
+        /// The client's address.
+        client: String,
+    },
     /// This host is not admitted to a shared-LUN pool, or cannot confirm that it is.
     #[error("this host is fenced from the pool, or cannot confirm with the cluster that it is not")]
     Fenced,
@@ -420,6 +432,10 @@ impl From<DriverError> for Fault {
                 "in_use",
                 "delete the pool in that cluster; or power its hosts off and attach the datastore \
                  with `--take-over`",
+            ),
+            Watched { .. } => (
+                "in_use",
+                "power off that cluster's hosts, wait 30 seconds, and add the pool again",
             ),
             LunNeedsConsent { wwid, .. } => {
                 return fault(

@@ -53,6 +53,7 @@ use crate::{CopyPlan, FirmwareFiles, Progress, Source, Stored, VolumePlan, Volum
 pub mod claims;
 mod clones;
 pub(crate) mod copy;
+pub mod counter;
 pub mod definitions;
 mod duplicates;
 mod folders;

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use api::ids::{HostId, PoolId};
 use api::pools::PoolKind;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use hostd_state::Fault;
 use hostd_sys::fault;
 use hostd_sys::report::chain;
@@ -35,6 +35,7 @@ use crate::convert::Converter;
 use crate::convert_process::ConvertProcess;
 use crate::driver::CONNECTING;
 use crate::error::{StorageError, at};
+use crate::file::counter::{self, CounterPlan};
 use crate::file::nfs::{MountError, reads_zeroes};
 use crate::file::unfinished::{publish, unfinished};
 use crate::file::{FileVolumes, blocking, open_locked};
@@ -166,6 +167,8 @@ struct Probes {
     /// Until when the running probe counts as connecting. Set only for the first mount.
     connecting_until: Option<Instant>,
     any_started: bool,
+    /// The check of the counter, which yields the epoch in which it found lost writes.
+    counting: Option<JoinHandle<io::Result<Option<u64>>>>,
 }
 
 /// Threads that may wait for ever. Nobody waits for them when they are not needed any more.
@@ -218,6 +221,7 @@ impl SharedPool {
             running,
             connecting_until,
             any_started,
+            ..
         } = &mut *probes;
         // A late result is stale, except that of the first mount, which someone may be waiting for.
         running.take_if(|probe| probe.is_finished() && connecting_until.is_none());
@@ -241,6 +245,24 @@ impl SharedPool {
         result.map_err(|_| StorageError::Worker)??;
         self.silent.store(false, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// See [`crate::pools::Pools::lost_writes`]. The check is apart from the probe, because a slow
+    /// flush or a full server must not make the pool unavailable.
+    pub(crate) fn lost_writes(&self, pool: PoolId, plan: CounterPlan) -> Option<u64> {
+        let (mut probes, runtime) = (self.probes.try_lock().ok()?, self.threads.0.as_ref()?);
+        let finished = probes.counting.take_if(|it| it.is_finished());
+        probes.counting.get_or_insert_with(|| {
+            let (folder, place) = (self.folder.clone(), self.place.clone());
+            runtime.spawn_blocking(move || {
+                Ok(counter::check(&folder, pool, &place, plan)?.then_some(plan.epoch))
+            })
+        });
+        let checked = finished?.now_or_never()?.ok()?;
+        checked.unwrap_or_else(|error| {
+            tracing::warn!(%pool, %error, "could not check a pool for lost writes; retrying");
+            None
+        })
     }
 
     /// Whether the pool was mounted from another server or export.

@@ -193,6 +193,10 @@ impl Ownership for Owner {
         self.places.has_lease()
     }
 
+    fn is_founded(&self) -> bool {
+        (self.places).query(|state| Some(state.pool(self.pool)?.founded)) == Some(true)
+    }
+
     fn ceph_settings(&self) -> Option<CephRbd> {
         self.places.query(|state| {
             let mut settings = state.pool(self.pool)?.ceph_settings()?;

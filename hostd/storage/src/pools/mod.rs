@@ -21,6 +21,7 @@ use vmm::disk::watermarks::DeviceUse;
 use self::pool::{Pool, Wait};
 use crate::allocation::AllocationScan;
 use crate::file::FileVolumes;
+use crate::file::counter::CounterPlan;
 use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
 use crate::keyring::Keyring;
 use crate::locked;
@@ -74,6 +75,12 @@ pub trait Pools: Send + Sync + 'static {
     /// block: regular calls keep the checks running.
     fn vms_with_io(&self, _pool: PoolId, _pid: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
         Vec::new()
+    }
+
+    /// Starts a check of an NFS pool's counter. Returns the epoch of the previous check, if that
+    /// found the counter set back. Does not block: regular calls keep the checks running.
+    fn lost_writes(&self, _pool: PoolId, _plan: CounterPlan) -> Option<u64> {
+        None
     }
 
     /// Prepares a scan of a block volume that is being moved or migrated.
@@ -408,6 +415,10 @@ impl Pools for HostVolumes {
 
     fn vms_with_io(&self, pool: PoolId, pid: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
         self.check_io(pool, pid).unwrap_or_default()
+    }
+
+    fn lost_writes(&self, pool: PoolId, plan: CounterPlan) -> Option<u64> {
+        self.mounted(pool).ok()?.lost_writes(pool, plan)
     }
 
     fn paths(&self, pool: PoolId) -> Option<HostPaths> {

@@ -2,17 +2,21 @@
 
 use api::configuration_backups::{ConfigurationBackup, ConfigurationBackupSet};
 use api::ids::{HostId, TaskId};
+use api::pools::PoolKind;
 use api::units::Millis;
 
 use super::{jobs, targets};
 use crate::records::backups::calendar::INTERVAL_MINUTES_MAX;
 use crate::records::backups::{ConfigurationSchedule, Job, Work};
+use crate::records::volumes::moves::MoveStage;
 use crate::records::{Fault, Outcome, Refused, State};
 use crate::transitions::Step;
 
 const KEEP_MAX: u16 = 1000;
-/// A failed backup is repeated after this time at the latest.
+/// A backup that has failed, or that a move has outdated, is repeated after this time at the latest.
 const RETRY_MINUTES: u32 = 15;
+/// A pool that takes longer to remove the old copy of a moved volume may be refusing writes.
+const CLEAN_UP_MS: u64 = 60_000;
 
 impl State {
     /// That schedule as the API shows it, or the defaults.
@@ -30,9 +34,10 @@ impl State {
     /// direction causes one early backup.
     pub fn is_configuration_backup_due(&self, now: Millis) -> bool {
         let is_due = self.configuration_schedule().is_some_and(|it| {
-            let minutes = match it.status.condition {
-                Some(_) => it.status.interval_minutes.min(RETRY_MINUTES),
-                None => it.status.interval_minutes,
+            let is_urgent = it.status.condition.is_some() || has_old_copy(self, it.started_at, now);
+            let minutes = match is_urgent {
+                true => it.status.interval_minutes.min(RETRY_MINUTES),
+                false => it.status.interval_minutes,
             };
             now.0.abs_diff(it.started_at.0) >= u64::from(minutes) * 60_000
         });
@@ -99,6 +104,20 @@ pub(super) fn ended(step: &mut Step<'_>, result: Result<&[String], &Fault>) {
             (status.snapshots, status.saved_at) = (snapshots.to_vec(), Some(step.at));
         }
     }
+}
+
+/// Whether a move after `since` may have left an old copy without a mark, which a configuration of
+/// that time would use. Other moves cause no backup, because each one displaces an older backup.
+fn has_old_copy(state: &State, since: Millis, now: Millis) -> bool {
+    state.pools().any(|pool| {
+        let Some(at) = pool.vacated_at.filter(|it| (since..=now).contains(it)) else {
+            return false;
+        };
+        let mut moves = state.volumes().filter_map(|it| it.moving.as_ref());
+        matches!(pool.kind, PoolKind::Iscsi(_))
+            || (now.0 - at.0 >= CLEAN_UP_MS
+                && moves.any(|it| it.from == Some(pool.id) && it.stage == MoveStage::Committed))
+    })
 }
 
 fn running(state: &State) -> Option<TaskId> {

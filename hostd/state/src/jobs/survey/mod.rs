@@ -9,7 +9,7 @@ mod matching;
 mod snapshots;
 
 use api::ids::{HostId, PoolId, VmId, VolumeId};
-use api::pools::PoolPhase;
+use api::pools::{PoolKind, PoolPhase};
 use api::survey::FindingSelect;
 use api::volumes::VolumePhase;
 use serde::{Deserialize, Serialize};
@@ -54,9 +54,26 @@ pub enum SurveyChange {
         /// Why it has failed.
         problem: Option<String>,
     },
+    /// A host has found that an NFS export lacks writes which it had flushed.
+    LostWrites {
+        /// The pool.
+        pool: PoolId,
+        /// From [`State::write_check`]. A report from before the pool's last survey is ignored.
+        epoch: u64,
+    },
 }
 
 impl State {
+    /// If `host` has to check a pool for lost writes: the epoch, and its VMs that use the pool.
+    pub fn write_check(&self, pool: PoolId, host: HostId) -> Option<(u64, Vec<VmId>)> {
+        let record = self.pool(pool).filter(|it| !it.has_lost_writes)?;
+        let is_checked =
+            matches!(record.kind, PoolKind::Nfs { .. }) && self.has(Feature::PoolChecks);
+        let vms = (self.vms()).filter(|vm| vm.host == host && vm.is_up() && self.uses(vm, pool));
+        let epoch = record.survey_epoch.unwrap_or(0);
+        is_checked.then(|| (epoch, Vec::from_iter(vms.map(|it| it.id))))
+    }
+
     /// The storage that `host` has to list.
     pub fn storage_to_list(&self, host: HostId) -> Vec<Storage> {
         let due = self.unlisted().filter(|_| self.has(Feature::Survey));
@@ -168,6 +185,14 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &SurveyChange) -> Result<Outcom
         SurveyChange::Deleted { request, problem } => {
             findings::deleted(step.state, *request, problem.as_ref());
         }
+        SurveyChange::LostWrites { pool, epoch } => {
+            if let Some(mut pool) = step.state.pool(*pool).cloned()
+                && pool.survey_epoch.unwrap_or(0) == *epoch
+            {
+                pool.has_lost_writes = true;
+                step.put_pool(pool);
+            }
+        }
     }
     step.state.survey.progress = None;
     Ok(Outcome::default())
@@ -191,6 +216,13 @@ fn start(step: &mut Step<'_>, pool: Option<PoolId>) -> Result<(), Refused> {
         tables
             .deletions
             .retain(|it| it.storage != Storage::Pool(pool));
+        if let Some(mut pool) = step.state.pool(pool).cloned()
+            && matches!(pool.kind, PoolKind::Nfs { .. })
+            && step.state.has(Feature::PoolChecks)
+        {
+            (pool.survey_epoch, pool.has_lost_writes) = (Some(step.revision), false);
+            step.put_pool(pool);
+        }
     }
     step.state
         .survey

@@ -72,6 +72,15 @@ pub struct PoolRecord {
     /// The lock revocation of an NFS pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nfs_locks: Option<Box<nfs_locks::NfsLocks>>,
+    /// The revision at which a survey last accepted the contents of this NFS pool as they were.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub survey_epoch: Option<u64>,
+    /// Whether a host has found since then that the export lacks writes which it had flushed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_lost_writes: bool,
+    /// When a move last left an outdated copy of a volume in this pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vacated_at: Option<Millis>,
 }
 
 impl PoolRecord {

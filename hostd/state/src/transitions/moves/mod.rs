@@ -340,6 +340,12 @@ fn commit(step: &mut Step<'_>, mut volume: VolumeRecord, mut vm: Option<VmRecord
     layers::commit(step.state, &mut volume, vm.as_mut(), moving.to);
     let id = volume.id;
     keys::commit(step, id, moving);
+    if let Some(mut pool) = moving.from.and_then(|it| step.state.pool(it)).cloned()
+        && step.state.has(Feature::PoolChecks)
+    {
+        pool.vacated_at = Some(step.at);
+        step.put_pool(pool);
+    }
     (volume.pool, volume.host) = (moving.to, moving.host);
     step.put_volume(volume);
     step.touch_pool(moving.from);

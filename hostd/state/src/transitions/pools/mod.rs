@@ -25,6 +25,7 @@ use api::names::{Name, Ref};
 use api::pools::{Medium, PoolCreate, PoolKind, PoolPhase};
 use api::tasks::TaskKind;
 
+use crate::jobs::backups::targets;
 use crate::records::pools::datastore::DatastoreRecord;
 use crate::records::pools::phase;
 use crate::records::presence::{Missing, Presence};
@@ -52,6 +53,9 @@ impl PoolRecord {
             disk_change: None,
             evacuation: None,
             nfs_locks: None,
+            survey_epoch: None,
+            has_lost_writes: false,
+            vacated_at: None,
             paths: Vec::new(),
             phase: PoolPhase::Creating,
             founded: false,
@@ -139,6 +143,7 @@ pub(crate) fn create(
             "use that pool, or another export",
         ));
     }
+    targets::check_outside(step.state, &kind)?;
     step.task_begin(task, TaskKind::PoolCreate, id.0)?;
     step.put_pool(PoolRecord {
         task: Some(task),

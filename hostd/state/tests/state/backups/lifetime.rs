@@ -161,3 +161,73 @@ fn a_configuration_backup_is_due_after_its_interval_or_soon_after_a_failure() {
     world.state.found(BETA, &Meta::host(world.at)).unwrap();
     assert_eq!(due(&world), [false; 4]);
 }
+
+fn nfs(server: &str, export: &str) -> serde_json::Value {
+    json!({"nfs": {"server": server, "export": export}})
+}
+
+#[test]
+fn a_pool_is_neither_created_over_a_backup_target_nor_changed_to_its_export() {
+    let create = |world: &mut World, export| Command::PoolCreate {
+        pool: PoolId(Uuid::from_u128(91)),
+        task: world.task(),
+        spec: from_value(json!({"name": "more", "kind": nfs("NAS", export)})).unwrap(),
+    };
+    let risk = |world: &World| {
+        let target = world.state.backup_target(TARGET).unwrap();
+        world.state.target_shares_server(target).unwrap_or_default()
+    };
+    let readdress = |server, export| {
+        let update = from_value(json!({"kind": nfs(server, export)})).unwrap();
+        let id = three::NAS;
+        let change = Box::new(hostd_state::transitions::edits::Edit::Pool { id, update });
+        Command::Edit { change }
+    };
+    let mut old = world_at_level(7);
+    let command = create(&mut old, "/");
+    old.ok(command);
+    assert!(risk(&old).contains("inside the export of pool `more`"));
+
+    let mut world = world();
+    assert!(risk(&world).contains("same server as pool `nas`"));
+    for export in ["/", "/backups/"] {
+        for command in [create(&mut world, export), readdress("nas", export)] {
+            assert_refused(&mut world, command, "`vault` is inside this export");
+        }
+    }
+    world.ok(readdress("filer", "/backups"));
+    assert_eq!(risk(&world), "");
+    let command = create(&mut world, "/back");
+    world.ok(command);
+}
+
+#[test]
+fn a_configuration_backup_follows_a_move_whose_old_copy_stays() {
+    use hostd_state::transitions::moves::MoveReport::{CleanedUp, Starting, Synchronized};
+    for level in [7, hostd_state::apply::level::LEVEL] {
+        let mut world = world_at_level(level);
+        let set = from_value(json!({"target": "vault", "passphrase": "battery staple"})).unwrap();
+        let (task, host, next) = (world.task(), HOST, world.task());
+        world.ok(change(BackupChange::ConfigurationRun { task, host, set }));
+        start(&mut world);
+        let result = JobResult::ConfigurationSaved(vec!["snapshot".into()]);
+        world.ok(report(task, JobReport::Succeeded { result, next }));
+
+        world.at.0 += 3_600_000;
+        let (volume, task, spec) = (ROOT, world.task(), Default::default());
+        world.ok(Command::VolumeMove { volume, task, spec });
+        let observed = |report| Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        };
+        world.ok(observed(Starting(1)));
+        world.ok(observed(Synchronized(1)));
+        let due = |world: &World| {
+            [0, 60_000].map(|it| (world.state).is_configuration_backup_due(Millis(world.at.0 + it)))
+        };
+        assert_eq!(due(&world), [false, level > 7]);
+        world.ok(observed(CleanedUp));
+        assert_eq!(due(&world), [false; 2]);
+    }
+}
