@@ -52,6 +52,7 @@ pub(crate) struct Profile<'a>(
 impl Profile<'_> {
     pub(crate) fn client(self) -> Result<Client, Failure> {
         let client = self.login()?.client()?;
+        let client = client.asking_for_consent(Some(crate::terminal::consents));
         Ok(client.with_project(self.1.cloned()).accepting_risk(self.2))
     }
 

@@ -154,6 +154,13 @@ pub(crate) fn confirmed(question: &str) -> Result<bool, Failure> {
     Ok(matches!(line()?.trim(), "y" | "Y" | "yes"))
 }
 
+/// Offers to repeat a request that was refused for missing consent. Unless the user agrees, the
+/// command fails with that refusal.
+pub(crate) fn consents(refusal: &api::ApiError) -> bool {
+    let effects = crate::output::escaped(&refusal.message, &[]);
+    confirmed(&format!("{effects}\nContinue?")).unwrap_or(false)
+}
+
 /// Asks for a command that released scripts run without `--yes`. They have no terminal.
 pub(crate) fn confirm_on_terminal(question: &str) -> Result<(), Failure> {
     match !std::io::stdin().is_terminal() || confirmed(question)? {

@@ -130,6 +130,7 @@ pub struct Client {
     token: Option<Secret>,
     project: Option<Ref>,
     accepts_risk: bool,
+    ask_for_consent: Option<fn(&ApiError) -> bool>,
     reply_within: Duration,
     report_unknown: fn(&[Unknown]),
 }
@@ -166,6 +167,7 @@ impl Client {
             token: None,
             project: None,
             accepts_risk: false,
+            ask_for_consent: None,
             reply_within: Duration::from_secs(75),
             report_unknown: |_| {},
         }
@@ -186,6 +188,18 @@ impl Client {
     /// Consents to requests that end a protection or endanger a guest.
     pub fn accepting_risk(mut self, accepts: bool) -> Self {
         self.accepts_risk = accepts;
+        self
+    }
+
+    /// Whether every request carries that consent.
+    pub fn accepts_risk(&self) -> bool {
+        self.accepts_risk
+    }
+
+    /// Passes each refusal for missing consent to `ask`. If that agrees, the one request is repeated
+    /// with consent.
+    pub fn asking_for_consent(mut self, ask: Option<fn(&ApiError) -> bool>) -> Self {
+        self.ask_for_consent = ask;
         self
     }
 
@@ -257,11 +271,34 @@ impl Client {
         body: Encoded,
         key: Option<String>,
     ) -> Exchange<'a> {
-        Box::pin(self.limited(async move {
+        Box::pin(async move {
             let bytes = body
                 .map_err(|e| ClientError::Invalid(e.to_string()))?
                 .map(Bytes::from);
-            let reply = self.send_with_retries(info, &uri, bytes, key.as_deref(), true);
+            let first = self.attempt(info, &uri, bytes.clone(), key.as_deref());
+            match first.await {
+                Err(ClientError::Refused { error, .. })
+                    if error.reason.as_deref() == Some("risk_not_accepted")
+                        && self.ask_for_consent.is_some_and(|ask| ask(&error)) =>
+                {
+                    let key = key.map(|key| format!("{key}-accepted"));
+                    let consenting = self.clone().accepting_risk(true);
+                    consenting.attempt(info, &uri, bytes, key.as_deref()).await
+                }
+                result => result,
+            }
+        })
+    }
+
+    fn attempt<'a>(
+        &'a self,
+        info: &'a Info,
+        uri: &'a str,
+        bytes: Option<Bytes>,
+        key: Option<&'a str>,
+    ) -> Exchange<'a> {
+        Box::pin(self.limited(async move {
+            let reply = self.send_with_retries(info, uri, bytes, key, true);
             self.receive(reply.await?).await
         }))
     }

@@ -1,12 +1,14 @@
 //! `lqx volume`.
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::folders::VolumeKind;
 use api::names::{Name, Ref};
 use api::units::Mib;
 use api::volumes::{Cloning, Volume, VolumeCreate, VolumeMove, VolumePhase, VolumeUpdate};
 use clap::{ArgGroup, Args, Subcommand};
 
+use super::dry_run::{self, Confirm};
 use super::image;
 use crate::args::Wait;
 use crate::failure::Failure;
@@ -86,6 +88,8 @@ pub(super) enum Command {
     Delete {
         /// Volume name or ID
         volume: Ref,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         wait: Wait,
     },
@@ -252,7 +256,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Move(options) => move_volume(client, options, output).await,
         Command::Export(options) => super::export::volume(client, options, output).await,
-        Command::Delete { volume, wait } => {
+        Command::Delete {
+            volume,
+            confirm,
+            wait,
+        } => {
+            let planned = [PlannedRequest::new("volume_delete", &[("volume", &volume)])];
+            let question = format!("Delete volume {volume}?");
+            let Some(client) = &confirm
+                .ask(client, &planned, Some(&question), output)
+                .await?
+            else {
+                return Ok(());
+            };
             let removal = client.volume_delete(&volume).await?;
             let what = format!("volume {volume}");
             output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
@@ -367,8 +383,9 @@ async fn preview_move(
         text += &format!(" without these snapshots: {snapshots}");
     }
     output.object(&preview, text)?;
+    let planned = PlannedRequest::new("volume_move", &[("volume", volume)]);
     match snapshots.is_empty() || request.drop_snapshots {
-        true => Ok(()),
+        true => dry_run::after_preview(client, dry_run::with_body(planned, request)).await,
         false => Err(Failure::Ended(format!(
             "the move needs --drop-snapshots, which deletes: {snapshots}"
         ))),

@@ -12,6 +12,7 @@ mod compat;
 mod compat_cluster;
 mod compat_data;
 mod compat_level_7;
+mod confirmations;
 mod contention;
 mod defaults;
 mod display;

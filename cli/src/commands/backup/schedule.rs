@@ -5,12 +5,14 @@ use api::backup_schedules::{
     Weekday,
 };
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::names::{Name, Ref};
 use api::vm_selection::VmSelection;
 use clap::{Args, Subcommand};
 
 use super::{LongWait, target_or_default};
 use crate::args::{CommaList, choices, interval_minutes, yes_or_no};
+use crate::commands::dry_run::Confirm;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, cause, joined, note, time, word, yes_no};
@@ -63,6 +65,8 @@ pub(crate) enum Command {
     Delete {
         /// Schedule name or ID
         schedule: Ref,
+        #[command(flatten)]
+        confirm: Confirm,
     },
 }
 
@@ -342,8 +346,13 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&schedule, saved(&schedule, "updated"))
         }
         Command::Run { schedule, wait } => run_now(client, &schedule, &wait, output).await,
-        Command::Delete { schedule } => {
+        Command::Delete { schedule, confirm } => {
             let schedule = client.backup_schedule_get(&schedule).await?;
+            let planned =
+                PlannedRequest::new("backup_schedule_delete", &[("schedule", &schedule.id)]);
+            let Some(client) = confirm.ask(client, &[planned], None, output).await? else {
+                return Ok(());
+            };
             client.backup_schedule_delete(schedule.id).await?;
             output.object(
                 &schedule,

@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 
 use api::client::Client;
-use api::vms::VmDifference;
+use api::costs::PlannedRequest;
+use api::vms::{VmApply, VmDifference};
 use clap::Args;
 
 use super::apply_file::ApplyFile;
 use super::operation::Target;
+use crate::commands::dry_run::{self, Confirm};
 use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::{text, waiting};
@@ -18,16 +20,15 @@ pub(crate) struct Apply {
     target: Target,
     /// JSON file with the desired configuration, or - for standard input
     file: PathBuf,
-    /// Only show the changes
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     /// Shut down and start the VM if a change needs that
     #[arg(long)]
     allow_restart: bool,
 }
 
 pub(super) async fn run(client: &Client, options: Apply, output: Output) -> Result<(), Failure> {
-    let Target { vm, wait } = &options.target;
+    let vm = &options.target.vm;
     let unusable = |error| text::unusable(&options.file, error);
     let mut file = ApplyFile::parse(&text::read_file_or_stdin(&options.file)?).map_err(unusable)?;
     if file.is_shown_vm() {
@@ -40,9 +41,33 @@ pub(super) async fn run(client: &Client, options: Apply, output: Output) -> Resu
         }
     }
     let mut request = file.request().map_err(unusable)?;
-    request.dry_run |= options.dry_run;
+    request.dry_run |= options.confirm.dry_run;
     request.allow_restart |= options.allow_restart;
-    let applied = client.vm_apply(vm, &request).await?;
+    // Like the preview, this covers the changes that need a restart.
+    let mut real = request.clone();
+    real.allow_restart |= std::mem::take(&mut real.dry_run);
+    let planned = dry_run::with_body(PlannedRequest::new("vm_apply", &[("vm", vm)]), &real);
+    if request.dry_run {
+        apply(client, &options.target, &request, output).await?;
+        return dry_run::after_preview(client, planned).await;
+    }
+    match options
+        .confirm
+        .ask(client, &[planned], None, output)
+        .await?
+    {
+        Some(client) => apply(&client, &options.target, &request, output).await,
+        None => Ok(()),
+    }
+}
+
+async fn apply(
+    client: &Client,
+    Target { vm, wait }: &Target,
+    request: &VmApply,
+    output: Output,
+) -> Result<(), Failure> {
+    let applied = client.vm_apply(vm, request).await?;
     let name = &applied.vm.name;
     let mut lines = vec![match applied.task {
         Some(task) => {

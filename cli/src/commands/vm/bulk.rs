@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::migration::VmMigrate;
 use api::names::{Name, Ref};
 use api::snapshots::SnapshotCreate;
@@ -12,6 +13,7 @@ use clap::{Args, Subcommand};
 use super::power;
 use super::selection::{Filter, Results};
 use crate::args::seconds;
+use crate::commands::dry_run::{self, Confirm};
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::waiting;
@@ -45,6 +47,8 @@ pub(crate) enum Command {
         /// Tag to remove (repeatable)
         #[arg(long, value_name = "TAG", value_parser = Name::tag, group = "change")]
         remove: Vec<Name>,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Take a snapshot of each VM
     Snapshot {
@@ -89,9 +93,26 @@ pub(super) async fn run(client: &Client, command: Bulk, output: Output) -> Resul
     let (Command::Migrate { selection, .. }
     | Command::Tag { selection, .. }
     | Command::Snapshot { selection, .. }) = &command;
+    let (vms, mut client) = (selection.vms(client).await?, client.clone());
+    if let Command::Tag {
+        add,
+        remove,
+        confirm,
+        ..
+    } = &command
+    {
+        let planned = Vec::from_iter(vms.iter().map(|vm| {
+            let request = PlannedRequest::new("vm_update", &[("vm", &vm.id)]);
+            dry_run::with_body(request, &retagged(vm, add, remove))
+        }));
+        match confirm.ask(&client, &planned, None, output).await? {
+            Some(confirmed) => client = confirmed,
+            None => return Ok(()),
+        }
+    }
     let mut results = Results::default();
-    for vm in selection.vms(client).await? {
-        let result = apply(client, &command, &vm, selection.timeout).await;
+    for vm in vms {
+        let result = apply(&client, &command, &vm, selection.timeout).await;
         results.add_plain(vm.id, &vm.name, result);
     }
     results.print(output)
@@ -129,18 +150,7 @@ async fn apply(
             }
         },
         Command::Tag { add, remove, .. } => {
-            let mut tags = Vec::new();
-            for tag in vm.tags.iter().chain(add) {
-                if !tags.contains(tag) && !remove.contains(tag) {
-                    tags.push(tag.clone());
-                }
-            }
-            let update = VmUpdate {
-                revision: Some(vm.revision),
-                tags: Some(tags),
-                ..VmUpdate::default()
-            };
-            client.vm_update(vm.id, &update).await?;
+            client.vm_update(vm.id, &retagged(&vm, add, remove)).await?;
             None
         }
         Command::Snapshot { name, memory, .. } => {
@@ -155,4 +165,18 @@ async fn apply(
         waiting::task(client, task, within, &format!("VM {}", vm.name)).await?;
     }
     Ok(())
+}
+
+fn retagged(vm: &Vm, add: &[Name], remove: &[Name]) -> VmUpdate {
+    let mut tags = Vec::new();
+    for tag in vm.tags.iter().chain(add) {
+        if !tags.contains(tag) && !remove.contains(tag) {
+            tags.push(tag.clone());
+        }
+    }
+    VmUpdate {
+        revision: Some(vm.revision),
+        tags: Some(tags),
+        ..VmUpdate::default()
+    }
 }

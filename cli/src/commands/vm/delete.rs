@@ -11,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::operation::Target;
+use crate::commands::dry_run::Confirm;
 use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::waiting::{POLL_EVERY, deleted};
@@ -20,20 +21,26 @@ pub(crate) struct Delete {
     /// Also permanently delete the VM's writable disks; read-only disks and shared folders are kept
     #[arg(long, conflicts_with = "no_wait")]
     volumes: bool,
-    /// List what would be deleted, and change nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: Confirm,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Result<(), Failure> {
     let Target { vm, wait } = &options.target;
-    if options.dry_run {
-        let volumes = u8::from(options.volumes);
-        let request = PlannedRequest::new("vm_delete", &[("vm", vm), ("volumes", &volumes)]);
-        return crate::commands::dry_run::show(client, vec![request], output).await;
-    }
+    let volumes = u8::from(options.volumes);
+    let planned = [PlannedRequest::new(
+        "vm_delete",
+        &[("vm", vm), ("volumes", &volumes)],
+    )];
+    let question = format!("Delete VM {vm}?");
+    let asked = options
+        .confirm
+        .ask(client, &planned, Some(&question), output);
+    let Some(client) = &asked.await? else {
+        return Ok(());
+    };
     let vm = client.vm_get(vm).await?;
     let mut disks = Vec::new();
     for disk in &vm.disks {

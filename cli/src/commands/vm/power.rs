@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::client::{Client, ClientError};
+use api::costs::PlannedRequest;
 use api::endpoints::Accepted;
 use api::ids::VmId;
 use api::names::Ref;
@@ -12,6 +13,7 @@ use clap::{Args, Subcommand};
 use super::operation::Target;
 use super::selection::{Filter, Results};
 use crate::args::{Wait, seconds};
+use crate::commands::dry_run::Confirm;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Format, Output, joined, note, word};
@@ -33,12 +35,23 @@ pub(crate) enum Command {
     Stop(Shutdown),
     /// Power off immediately, discarding any suspended state
     #[command(visible_alias = "kill")]
-    PowerOff(Targets),
+    PowerOff {
+        #[command(flatten)]
+        targets: Targets,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
     /// Shut down guests and start them again
     #[command(visible_alias = "restart")]
     Reboot(Shutdown),
     /// Save the state of VMs to disk and free their memory
-    Suspend(Targets),
+    Suspend {
+        #[command(flatten)]
+        targets: Targets,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -62,6 +75,8 @@ pub(crate) struct Shutdown {
     /// Keep waiting however long the guest takes, for example to install updates
     #[arg(long, conflicts_with = "force_after")]
     no_force: bool,
+    #[command(flatten)]
+    confirm: Confirm,
 }
 
 impl Shutdown {
@@ -76,12 +91,19 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     let (targets, verb, words) = match &command {
         Command::Start { targets, .. } => (targets, "Start", ["starting", "started"]),
         Command::Stop(it) => (&it.targets, "Stop", ["stopping", "stopped"]),
-        Command::PowerOff(it) => (it, "Power off", ["powering off", "powered off"]),
+        Command::PowerOff { targets, .. } => {
+            (targets, "Power off", ["powering off", "powered off"])
+        }
         Command::Reboot(it) => (&it.targets, "Reboot", ["rebooting", "rebooted"]),
-        Command::Suspend(it) => (it, "Suspend", ["suspending", "suspended"]),
+        Command::Suspend { targets, .. } => (targets, "Suspend", ["suspending", "suspended"]),
     };
     let wait = targets.wait;
+    let is_power_off = matches!(command, Command::PowerOff { .. });
     if let [vm] = &targets.vm[..] {
+        let question = is_power_off.then(|| format!("{verb} {vm}?"));
+        let Some(client) = &command.ask(client, &targets.vm, question, output).await? else {
+            return Ok(());
+        };
         let (accepted, vm) = (command.send(client, vm).await?, vm.clone());
         let (id, target) = (accepted.object.id, Target { vm, wait });
         target.finish(client, accepted, words, output).await?;
@@ -93,15 +115,21 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
     for vm in vms.extract_if(.., |vm| command.skips(vm.phase)) {
         results.add(vm.id, &vm.name, Ok(format!("skipped: {}", word(&vm.phase))));
     }
-    if targets.vm.is_empty() && !vms.is_empty() && !matches!(command, Command::Start { .. }) {
+    let mut question = None;
+    let is_unnamed = targets.vm.is_empty() && !matches!(command, Command::Start { .. });
+    if (is_unnamed || is_power_off) && !vms.is_empty() {
         let names = Names::load(client, Output(Format::Table), &[Kind::Project]).await?;
         let names = joined(vms.iter().map(|vm| names.qualified(vm.project, &vm.name)));
-        crate::terminal::confirm_on_terminal(&format!("{verb} {names}?"))?;
+        question = Some(format!("{verb} {names}?"));
     }
+    let ids = Vec::from_iter(vms.iter().map(|vm| Ref::Id(vm.id.0)));
+    let Some(client) = &command.ask(client, &ids, question, output).await? else {
+        return Ok(());
+    };
     // All requests go first, so that one slow guest does not delay the others.
     let mut tasks = Vec::new();
-    for vm in &vms {
-        let sent = command.send(client, &Ref::Id(vm.id.0)).await;
+    for vm in &ids {
+        let sent = command.send(client, vm).await;
         tasks.push(sent.map(|accepted| accepted.task));
     }
     for (vm, task) in vms.iter().zip(tasks) {
@@ -116,6 +144,35 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
 }
 
 impl Command {
+    /// See [`Confirm::ask`].
+    async fn ask(
+        &self,
+        client: &Client,
+        vms: &[Ref],
+        question: Option<String>,
+        output: Output,
+    ) -> Result<Option<Client>, Failure> {
+        let (operation, confirm) = match self {
+            Self::Stop(it) => ("vm_stop", it.confirm),
+            Self::Reboot(it) => ("vm_reboot", it.confirm),
+            Self::PowerOff { confirm, .. } => ("vm_kill", *confirm),
+            // These lose nothing, and have no dry run.
+            Self::Start { .. } | Self::Suspend { .. } => {
+                if let (Self::Suspend { yes: false, .. }, Some(question)) = (self, question) {
+                    crate::terminal::confirm_on_terminal(&question)?;
+                }
+                return Ok(Some(client.clone()));
+            }
+        };
+        let planned = vms
+            .iter()
+            .map(|vm| PlannedRequest::new(operation, &[("vm", vm)]));
+        let planned = Vec::from_iter(planned);
+        confirm
+            .ask(client, &planned, question.as_deref(), output)
+            .await
+    }
+
     async fn send(&self, client: &Client, vm: &Ref) -> Result<Accepted<Vm>, ClientError> {
         match self {
             Self::Start { from_reserve, .. } => match from_reserve {
@@ -126,12 +183,12 @@ impl Command {
                 None => client.vm_stop(vm).await,
                 Some(timeout) => client.vm_stop_within(vm, timeout).await,
             },
-            Self::PowerOff(_) => client.vm_kill(vm).await,
+            Self::PowerOff { .. } => client.vm_kill(vm).await,
             Self::Reboot(options) => match options.timeout() {
                 None => client.vm_reboot(vm).await,
                 Some(timeout) => client.vm_reboot_within(vm, timeout).await,
             },
-            Self::Suspend(_) => client.vm_suspend(vm).await,
+            Self::Suspend { .. } => client.vm_suspend(vm).await,
         }
     }
 
@@ -139,7 +196,7 @@ impl Command {
     fn skips(&self, phase: VmPhase) -> bool {
         match self {
             Self::Start { .. } => phase == VmPhase::Running,
-            Self::PowerOff(_) => phase == VmPhase::Stopped,
+            Self::PowerOff { .. } => phase == VmPhase::Stopped,
             _ => matches!(phase, VmPhase::Stopped | VmPhase::Suspended),
         }
     }

@@ -1,6 +1,7 @@
 //! `lqx vm snapshot`.
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::names::{Name, Ref};
 use api::snapshots::{Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRevert, SnapshotUpdate};
 use api::units::Millis;
@@ -8,6 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::operation::Target;
 use crate::args::lifetime_seconds;
+use crate::commands::dry_run::{self, Confirm};
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
 use crate::output::{Details, Output, duration, note, time, word};
@@ -79,12 +81,16 @@ pub(crate) enum Command {
         /// Restore the hardware including the NICs' security settings
         #[arg(long)]
         security_groups: bool,
-        /// List the changes to the configuration without reverting
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Delete a snapshot without affecting the VM or its other snapshots
-    Delete(Named),
+    Delete {
+        #[command(flatten)]
+        snapshot: Named,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -168,25 +174,35 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             keep_hardware,
             discard_memory,
             security_groups,
-            dry_run,
+            confirm,
         } => {
             let (vm, mut spec) = (&target.vm, SnapshotRevert::default());
             spec.hardware = (hardware || keep_hardware).then_some(hardware);
             (spec.security_groups, spec.discard_memory) = (security_groups, discard_memory);
             let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await?;
-            if dry_run {
+            let planned =
+                PlannedRequest::new("vm_snapshot_restore", &[("vm", vm), ("snapshot", &name)]);
+            let planned = dry_run::with_body(planned, &spec);
+            if confirm.dry_run {
                 let mut details = Details::default();
                 details
                     .add("Snapshot", &name)
                     .each("Changes", &preview.changes)
                     .each("Not restored", &preview.not_restored)
                     .each("Warnings", &preview.warnings);
-                return output.object(&preview, details);
+                output.object(&preview, details)?;
+                return dry_run::after_preview(client, planned).await;
             }
             if !preview.warnings.is_empty() {
                 note(&format!("warning: {}", preview.warnings.join("; ")));
-                crate::terminal::confirm_on_terminal("Revert anyway?")?;
             }
+            let question = format!("Revert VM {vm} to snapshot {name}?");
+            let Some(client) = &confirm
+                .ask(client, &[planned], Some(&question), output)
+                .await?
+            else {
+                return Ok(());
+            };
             let accepted = client.vm_snapshot_restore(vm, &name, &spec).await?;
             preview.changes.iter().for_each(|it| note(it));
             for difference in preview.not_restored {
@@ -197,7 +213,21 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 .finish(client, accepted, ["reverting", &done], output)
                 .await
         }
-        Command::Delete(Named { target, name }) => {
+        Command::Delete {
+            snapshot: Named { target, name },
+            confirm,
+        } => {
+            let planned = PlannedRequest::new(
+                "vm_snapshot_delete",
+                &[("vm", &target.vm), ("snapshot", &name)],
+            );
+            let question = format!("Delete snapshot {name}?");
+            let Some(client) = &confirm
+                .ask(client, &[planned], Some(&question), output)
+                .await?
+            else {
+                return Ok(());
+            };
             let accepted = client.vm_snapshot_delete(&target.vm, &name).await?;
             let done = format!("snapshot {name} deleted");
             target

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use api::ApiError;
 use api::costs::{self, Cost, DryRun, PlannedRefusal, PlannedRequest};
 use hostd_state::rules::access::Resource;
-use hostd_state::{Command, Meta, State};
+use hostd_state::{Command, Feature, Meta, State};
 use tokio::time::Instant;
 
 use super::Route;
@@ -36,7 +36,13 @@ pub(super) async fn dry_run(call: Call) -> Result<Reply, ApiError> {
             Err(error) => refusals.push(PlannedRefusal { request, error }),
         }
     }
-    let trial = move |state: State, _: &Meta| Ok(state.cost(&commands));
+    let trial = move |state: State, _: &Meta| {
+        let (mut effects, results) = state.cost(&commands);
+        for effect in &mut effects {
+            effect.needs_consent &= state.has(Feature::Consent);
+        }
+        Ok((effects, results))
+    };
     let (result, revision) = Box::pin(transient::settled(&call, Instant::now(), trial)).await?;
     let (effects, results) = result?;
     for (request, result) in positions.into_iter().zip(results) {
