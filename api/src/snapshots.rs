@@ -72,7 +72,8 @@ pub struct SnapshotUpdate {
     pub description: Option<String>,
 }
 
-/// What a revert restores besides the disks. Each option requires the `vm_configure` action.
+/// What a revert restores besides the disks. `hardware` and `security_groups` require the
+/// `vm_configure` action.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]

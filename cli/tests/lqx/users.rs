@@ -92,7 +92,19 @@ fn only_a_user_who_may_configure_a_vm_reverts_its_hardware() {
     lab.prints(1, "vm snapshot revert web first --hardware", "vm_configure");
     lab.ok("vm snapshot revert web first");
     assert_eq!(lab.json("vm show web")["memory"], 128);
+
+    lab.ok("vm start web");
+    lab.ok("vm snapshot create web warm --memory");
+    lab.ok("vm stop web");
+    let cold = "vm snapshot revert web warm --discard-memory";
+    lab.ok(cold);
+    assert_eq!(lab.json("vm show web")["phase"], "stopped");
+    // This revert would detach a disk.
+    lab.ok("--appliance dev-1 volume create data --size 4M");
+    lab.ok("--appliance dev-1 vm disk add web data");
+    lab.spawn(cold).exits(1);
     lab.ok("--appliance dev-1 role set reverter --add vm_configure");
+    lab.ok(cold);
     lab.ok("vm snapshot revert web first --hardware");
     assert_eq!(lab.json("vm show web")["memory"], 64);
 }

@@ -84,9 +84,11 @@ pub(super) async fn vm_snapshot_restore_preview(call: Call) -> Result<Reply, Api
 fn revert(call: &Call, mut spec: SnapshotRevert) -> Result<Command, ApiError> {
     let (name, vm, task) = (snapshot_name(call)?, target(call)?.0, TaskId::mint());
     let allowed = authorize(call, Action::VmConfigure, call.admission.resource);
-    let hardware = *spec.hardware.get_or_insert(allowed.is_ok());
-    if !(hardware || spec.security_groups || spec.discard_memory) && allowed.is_err() {
-        return Ok(command(vm, SnapshotAct::Revert, name));
+    match allowed {
+        Ok(()) => spec.hardware = spec.hardware.or(Some(true)),
+        Err(error) if spec.hardware == Some(true) || spec.security_groups => return Err(error),
+        Err(_) if spec.discard_memory => spec.hardware = None,
+        Err(_) => return Ok(command(vm, SnapshotAct::Revert, name)),
     }
     let change = Box::new(Edit::SnapshotRevert {
         vm,
@@ -94,7 +96,7 @@ fn revert(call: &Call, mut spec: SnapshotRevert) -> Result<Command, ApiError> {
         name,
         spec,
     });
-    allowed.map(|()| Command::Edit { change })
+    Ok(Command::Edit { change })
 }
 
 pub(super) fn command(vm: VmId, act: SnapshotAct, name: Name) -> Command {

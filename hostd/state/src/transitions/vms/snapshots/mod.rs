@@ -48,7 +48,8 @@ pub(crate) fn ask(
     request(step, id, task, act, name, (memory, skip_freeze), None)
 }
 
-/// With `restore`, a revert may change the VM's devices.
+/// With `restore`, a revert may change the VM's devices. The exception is `discard_memory` without
+/// any value of `hardware`, which the daemon logs for a caller who may not configure the VM.
 pub(crate) fn request(
     step: &mut Step<'_>,
     id: VmId,
@@ -99,7 +100,7 @@ pub(crate) fn request(
         }
         (SnapshotAct::Revert, Some(snapshot)) => {
             is_whole(snapshot)?;
-            if let Some(spec) = restore {
+            if let Some(spec) = restore.filter(|it| it.hardware.is_some() || !it.discard_memory) {
                 planned = hardware::for_revert(step, &vm, snapshot, spec)?;
             }
             let target = planned.as_deref().unwrap_or(&vm);
