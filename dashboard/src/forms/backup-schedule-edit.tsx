@@ -12,7 +12,6 @@ import { NumberField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 import { COUNT, useRetentionFields, useSelectionFields, useTimingFields } from "./schedule-fields";
 
-const KEEP_DEFAULT = { keep_daily: 7, keep_weekly: 4, keep_monthly: 6 };
 const BOOT_TEST_SECONDS = 600;
 
 export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) {
@@ -37,7 +36,7 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
   const retention = useRetentionFields(
     "Backups",
     "The schedule deletes its other backups. If all numbers are 0, it keeps all.",
-    spec ? spec.retention : KEEP_DEFAULT,
+    spec?.retention,
   );
   const { zone, offset, ...settings } = values;
   const { vms, tags, ...scope } = selection.value;
