@@ -80,6 +80,12 @@ fn terraform_keeps_disks_and_their_order() -> Result<()> {
 }
 
 #[test]
+#[ignore = "full tier: `make test ONLY=terraform`"]
+fn terraform_and_all_other_clients_get_the_same_defaults() -> Result<()> {
+    pytest("test_defaults.py", "")
+}
+
+#[test]
 #[ignore = "full tier: `make test ONLY=packer`"]
 fn packer_builds_templates() -> Result<()> {
     pytest("test_packer.py", "")
