@@ -320,6 +320,9 @@ impl Appliance {
     }
 }
 
+/// The `reason` of the error for an import of Windows without a time zone.
+pub const TIME_ZONE_REQUIRED: &str = "time_zone_required";
+
 /// Request to import a VM from an OVA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -380,7 +383,8 @@ pub struct VmImport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usb_tablet: Option<bool>,
     /// Sets `rtc_offset_seconds` to the present offset of a time zone, such as `Europe/Berlin` or
-    /// `+01:00`. Windows expects its own zone, and applies daylight saving time itself.
+    /// `+01:00`. A Windows guest requires this or `rtc_offset_seconds`, and applies daylight saving
+    /// time itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
     /// Offset of the real-time clock from UTC, in seconds. Default: 0.

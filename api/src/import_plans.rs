@@ -163,8 +163,9 @@ pub struct ImportPlanCreate {
     /// seconds. Default: 3600.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_interval_seconds: Option<u32>,
-    /// In `instant` mode, fail a VM whose source cannot be protected by a snapshot. Otherwise the
-    /// VM starts with a warning and an alert. Default: true.
+    /// Run a guest on an incomplete copy only once a snapshot protects its source. Without one, an
+    /// instant import fails, and so does a start during a plain copy. If false, the VM starts with
+    /// a warning and an alert. Default: true. Not for `warm` mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_snapshot: Option<bool>,
     /// Whether the NICs get anti-spoofing. It stops DHCP servers, router advertisements and other
@@ -180,6 +181,10 @@ pub struct ImportPlanCreate {
     /// the source has VMware Tools or guestinfo, and all hosts support it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_vmware_tools: bool,
+    /// Time zone of the Windows guests' clocks, such as `Europe/Berlin` or `+01:00`. Required if
+    /// the plan selects a Windows guest. Other guests get UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
 }
 
 impl ImportPlanCreate {
@@ -203,6 +208,7 @@ impl ImportPlanCreate {
             anti_spoofing: None,
             new_identity: false,
             no_vmware_tools: false,
+            time_zone: None,
         }
     }
 }
@@ -232,9 +238,16 @@ pub struct ImportPlanUpdate {
     /// Pause between the passes of a warm copy, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_interval_seconds: Option<u32>,
-    /// Whether an instant cutover fails if its source cannot be protected by a snapshot.
+    /// Whether a guest runs on an incomplete copy only once a snapshot protects its source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_snapshot: Option<bool>,
+    /// Anti-spoofing of the VMs that have not been created yet. Required if it is off, and
+    /// `mappings` adds the plan's first network that is shared with other projects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anti_spoofing: Option<bool>,
+    /// Time zone of the Windows guests that have not been created yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
 }
 
 /// Request to begin the cutover of VMs, or their copy in `warm` mode.
@@ -487,7 +500,7 @@ pub struct ImportPlan {
     /// Pause between the passes of a warm copy, in seconds. Absent in other modes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync_interval_seconds: Option<u32>,
-    /// Whether an instant cutover fails if its source cannot be protected by a snapshot.
+    /// Whether a guest runs on an incomplete copy only once a snapshot protects its source.
     #[serde(default, skip_serializing_if = "is_default")]
     pub require_snapshot: bool,
     /// Whether the NICs get anti-spoofing. Absent if the request did not choose, which means true.
@@ -499,6 +512,9 @@ pub struct ImportPlan {
     /// Whether the VMs are imported without `vmware_tools` and guestinfo.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_vmware_tools: bool,
+    /// Time zone of the Windows guests' clocks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_zone: Option<String>,
 }
 
 impl ImportPlan {

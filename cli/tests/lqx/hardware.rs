@@ -141,8 +141,17 @@ fn an_import_keeps_vmware_devices_and_so_does_an_export() {
         json!([["pvscsi", 0], ["pvscsi", 1]])
     );
     let warnings = uefi["warnings"].to_string();
-    assert!(warnings.contains("time zone"), "{warnings}");
-    assert!(!warnings.contains("SATA"), "{warnings}");
+    assert!(!warnings.contains("time zone"), "{warnings}");
+    let import = |zone: &str, file: &str, status| {
+        let line = format!("vm import {file} dc --memory 64M --dry-run");
+        let environment = [("TZ".to_owned(), zone.to_owned())];
+        let stdin = std::process::Stdio::null();
+        lab.spawn_with(&line, stdin, &environment).exits(status)
+    };
+    let tokyo = import("Asia/Tokyo", "windows.ova", 0);
+    assert!(tokyo.contains("Asia/Tokyo") && tokyo.contains("UTC+09:00"));
+    assert!(!import("Asia/Tokyo", "linux.ova", 0).contains("UTC+09:00"));
+    assert!(import("JST-9", "windows.ova", 1).contains("needs a time zone"));
     let lsi = lab.json("vm import lsi.ova dc --memory 64M --time-zone +2 --bus sata --dry-run");
     assert_eq!(lsi["vm"]["rtc_offset_seconds"], 7200);
     let warnings = lsi["warnings"].to_string();

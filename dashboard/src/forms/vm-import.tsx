@@ -181,7 +181,7 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
               {...bind("nic_model")}
             />
           </FieldRow>
-          <TimeZoneField none="Default (UTC)" {...bind("time_zone")} />
+          <TimeZoneField none="UTC (Windows needs a choice)" {...bind("time_zone")} />
           {sources.map((source) => (
             <NetworkField
               key={source}

@@ -44,7 +44,10 @@ impl Task {
                 require(client, vm, &[Privilege::PowerOff]).await?;
                 return check_vm(session, &found.vm, self.method).await.map(drop);
             }
-            ImportMethod::Instant if self.requires_snapshot => allows_snapshots(client, vm).await?,
+            ImportMethod::Instant if self.requires_snapshot => {
+                allows_snapshots(client, vm).await?;
+                Space::measure(client, vm, self).await?.sustains_copy()?;
+            }
             ImportMethod::Export => require(client, vm, &[Privilege::Export]).await?,
             ImportMethod::Instant | ImportMethod::Cold => {}
         }

@@ -85,6 +85,10 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
         let next = "the VM starts when cloning finishes";
         return Start::Waits(fault("being_cloned", refused.message, next));
     }
+    if state.awaits_source_snapshot(record.id) {
+        let cause = "the import is taking a snapshot of the source VM";
+        return Start::Waits(fault("taking_snapshot", cause, "the VM starts afterwards"));
+    }
     for nic in &record.nics {
         let failed = state
             .network(nic.network)

@@ -246,7 +246,7 @@ const TOKENS: &[Bound] = &[
     token("ConfigurationSource", "setup_token snapshot"),
     token("KeyServer", "addresses.*"),
     token("LunImport", "key_label"),
-    token("BackupScheduleSpec ScheduleSpec VmCreate VmImport VmUpdate", "time_zone"),
+    token("BackupScheduleSpec ImportPlanCreate ImportPlanUpdate ScheduleSpec VmCreate VmImport VmUpdate", "time_zone"),
     token("CephRbd", "data_pool key monitors.* namespace pool user"),
     token("CertificateNamesSet", "dns_names.*"),
     token("CloudInit", "hostname"),

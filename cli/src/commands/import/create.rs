@@ -11,7 +11,7 @@ use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args};
 
 use super::mappings::Mappings;
-use super::status;
+use super::{status, time_zone};
 use crate::args::choices;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
@@ -69,6 +69,9 @@ pub(crate) struct Create {
     /// required on a network that is shared with other projects]
     #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     anti_spoofing: Option<bool>,
+    /// Time zone of the Windows guests, such as Europe/Berlin [default: this computer's]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    time_zone: Option<String>,
     /// Leave VMware Tools off and import no guestinfo
     #[arg(long)]
     no_vmware_tools: bool,
@@ -84,10 +87,10 @@ pub(crate) struct Create {
     /// In warm mode, the pause between passes while a VM waits for its cutover [default: 3600]
     #[arg(long, value_name = "SECONDS")]
     sync_interval: Option<u32>,
-    /// In instant mode, fail a VM whose source cannot be protected by a snapshot, as by default
+    /// Run a guest on an incomplete copy only once its source has a snapshot, as by default
     #[arg(long)]
     require_snapshot: bool,
-    /// In instant mode, start such a VM anyway; powering its source on then destroys its disks
+    /// Run it without the snapshot; powering its source on then destroys its disks
     #[arg(long, conflicts_with = "require_snapshot")]
     no_require_snapshot: bool,
     /// Shut down running source VMs at cutover [default: their import fails]
@@ -118,7 +121,7 @@ pub(super) async fn run(
     options: Create,
     output: Output,
 ) -> Result<(), Failure> {
-    let request = ImportPlanCreate {
+    let mut request = ImportPlanCreate {
         name: options.name,
         source: options.source,
         selection: ImportSelection {
@@ -145,13 +148,14 @@ pub(super) async fn run(
         anti_spoofing: options.anti_spoofing,
         no_vmware_tools: options.no_vmware_tools,
         new_identity: options.new_identity,
+        time_zone: options.time_zone,
     };
     if options.dry_run {
-        return dry_run(client, &request, output).await;
+        return dry_run(client, &mut request, output).await;
     }
     // A plan does not record the VMs that it leaves out.
     if request.skip_blocked {
-        for vm in client.import_plan_preview(&request).await?.vms {
+        for vm in preview(client, &mut request).await?.vms {
             if let Some(reason) = vm.blocking.first() {
                 let verb = if is_kept(&vm) {
                     "keeping"
@@ -163,20 +167,37 @@ pub(super) async fn run(
             }
         }
     }
-    let plan = client.import_plan_create(&request).await?;
+    let mut plan = client.import_plan_create(&request).await;
+    if let Some(zone) = time_zone::proposed(&plan) {
+        request.time_zone = Some(zone);
+        plan = client.import_plan_create(&request).await;
+    }
+    let plan = plan?;
     let (name, count) = (&plan.name, plan.vms.len());
     let text =
         format!("import plan {name} created; VMs: {count}; begin with `lqx import plan start`");
     output.object(&plan, text)
 }
 
+async fn preview(
+    client: &Client,
+    request: &mut ImportPlanCreate,
+) -> Result<ImportPlanPreview, Failure> {
+    let mut preview = client.import_plan_preview(request).await;
+    if let Some(zone) = time_zone::proposed(&preview) {
+        request.time_zone = Some(zone);
+        preview = client.import_plan_preview(request).await;
+    }
+    Ok(preview?)
+}
+
 /// Fails after the report if a VM is blocked or, with `skip_blocked`, if none would be kept.
 async fn dry_run(
     client: &Client,
-    request: &ImportPlanCreate,
+    request: &mut ImportPlanCreate,
     output: Output,
 ) -> Result<(), Failure> {
-    let preview = client.import_plan_preview(request).await?;
+    let preview = preview(client, request).await?;
     let names = Names::load(client, output, &[Kind::Host, Kind::Project]).await?;
     output.object(&preview, report(&preview, &names))?;
     let (blocked, all) = (blocked(&preview), preview.vms.len());

@@ -10,6 +10,7 @@ mod plan;
 mod snapshot;
 mod source;
 mod status;
+pub(super) mod time_zone;
 mod watch;
 
 use clap::Subcommand;

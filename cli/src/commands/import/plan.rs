@@ -9,6 +9,7 @@ use api::import_plans::{
     ImportPlanVm, ImportProgress,
 };
 use api::names::Ref;
+use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::create::{self, Create, mebibytes};
@@ -116,9 +117,15 @@ pub(crate) struct Set {
     /// In warm mode, the pause between passes while a VM waits for its cutover
     #[arg(long, value_name = "SECONDS")]
     sync_interval: Option<u32>,
-    /// In instant mode, fail a VM whose source cannot be protected by a snapshot
+    /// Run a guest on an incomplete copy only once its source has a snapshot
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no)]
     require_snapshot: Option<bool>,
+    /// Drop forged traffic; needs a choice for a network that is shared with other projects
+    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    anti_spoofing: Option<bool>,
+    /// Time zone of the Windows guests that have not been created yet
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
+    time_zone: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -247,7 +254,8 @@ fn details(plan: &ImportPlan, names: &Names) -> Details {
     let limit = limit.map(|mib| progress::rate(u64::from(mib) << 20));
     let starts = plan.start_after_copy || plan.warm;
     let interval = plan.sync_interval_seconds.map(|it| format!("{it} s"));
-    let requires_snapshot = (plan.mode == ImportMode::Instant).then_some(plan.require_snapshot);
+    let requires_snapshot =
+        (plan.requested_mode() != ImportMode::Warm).then_some(plan.require_snapshot);
     let mut details = Details::of(&plan.name, plan.id);
     details
         .add("Source", names.of(plan.source.0))
@@ -257,6 +265,7 @@ fn details(plan: &ImportPlan, names: &Names) -> Details {
         .each("Require snapshot", requires_snapshot.map(yes_no))
         .add("Shut down sources", shutdown)
         .add("Anti-spoofing", yes_no(plan.anti_spoofing != Some(false)))
+        .each("Windows time zone", &plan.time_zone)
         .add("New identity", yes_no(plan.new_identity))
         .each("VMware Tools", plan.no_vmware_tools.then_some("off"))
         .add("Concurrency", plan.concurrency)
@@ -278,6 +287,8 @@ async fn set(client: &Client, options: Set, output: Output) -> Result<(), Failur
         revision: Some(plan.revision),
         sync_interval_seconds: options.sync_interval,
         require_snapshot: options.require_snapshot,
+        anti_spoofing: options.anti_spoofing,
+        time_zone: options.time_zone,
     };
     let plan = client.import_plan_update(plan.id, &update).await?;
     output.object(&plan, format!("import plan {} updated", plan.name))

@@ -47,13 +47,15 @@ impl Goal {
     /// Judges a VM for which the command no longer waits.
     fn is_reached(self, vm: &ImportPlanVm) -> bool {
         let error = vm.cutover_error.as_ref();
+        let is_down = (vm.condition.as_ref()).is_some_and(|it| it.code == "not_started");
         let has_failed = vm.phase == ImportPhase::Failed
+            || is_down
             || error.is_some_and(|it| it.code != "cutover_cancelled");
         let is_done = vm.phase == ImportPhase::Done;
         match self {
             Self::Idle => !has_failed,
-            Self::Copied => is_done || vm.stage == Some(ImportStage::Ready),
-            Self::CutOver => is_done,
+            Self::Copied => (is_done && !is_down) || vm.stage == Some(ImportStage::Ready),
+            Self::CutOver => is_done && !is_down,
             Self::Cancelled => !has_failed && !is_done,
             // The rollback of a VM that was still queued has nothing to undo.
             Self::RolledBack => matches!(vm.phase, ImportPhase::RolledBack | ImportPhase::Pending),
@@ -266,6 +268,15 @@ mod tests {
         ] {
             assert_eq!(exit_status(&vm(words), goal), status, "{words} {goal:?}");
         }
+    }
+
+    #[test]
+    fn a_cutover_whose_vm_could_not_start_has_failed() {
+        let mut vm = vm("done");
+        let condition = json!({ "code": "not_started", "cause": "", "since": 0, "next": "" });
+        vm.condition = from_value(condition).unwrap();
+        let statuses = [Idle, Copied, CutOver].map(|goal| exit_status(&vm, goal));
+        assert_eq!(statuses, [1, 1, 1]);
     }
 
     #[test]

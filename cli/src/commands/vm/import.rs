@@ -16,6 +16,7 @@ use super::copy::wait_for_disks;
 use super::hardware::{Bus, Model, utc_offset};
 use crate::args::{Wait, reference, yes_or_no};
 use crate::commands::image::{self, Kind};
+use crate::commands::import::time_zone;
 use crate::failure::Failure;
 use crate::names::{self, Names};
 use crate::output::{Details, Output, word, yes_no};
@@ -83,7 +84,8 @@ pub(crate) struct Import {
     /// Guest OS, as in `lqx vm create` [default: from the OVA]
     #[arg(long)]
     os: Option<Os>,
-    /// Time zone of the VM's clock, such as Europe/Berlin or +01:00; Windows needs it [default: UTC]
+    /// Time zone of the VM's clock, such as Europe/Berlin or +01:00 [default: this
+    /// computer's for Windows, otherwise UTC]
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true)]
     time_zone: Option<String>,
     /// Provide a USB tablet, an absolute pointer that needs no driver [default: yes]
@@ -112,17 +114,26 @@ enum SourceFirmware {
 }
 
 pub(super) async fn run(client: &Client, import: Import, output: Output) -> Result<(), Failure> {
-    let request = import.request()?;
+    let mut request = import.request()?;
     let host = import.host.as_ref();
     let image = image::find_or_upload(client, &import.image, Kind::Ova, host).await?;
     if import.dry_run {
-        let preview = client.vm_import_preview(&image.name, &request).await?;
+        let mut preview = client.vm_import_preview(&image.name, &request).await;
+        if let Some(zone) = time_zone::proposed(&preview) {
+            request.time_zone = Some(zone);
+            preview = client.vm_import_preview(&image.name, &request).await;
+        }
+        let preview = preview?;
         let kinds = [names::Kind::Host, names::Kind::Network];
         let names = Names::load(client, output, &kinds).await?;
         return output.object(&preview, details(&preview, &names));
     }
-    let imported = client.vm_import(&image.name, &request).await?;
-    wait_for_disks(client, &imported, &import.wait, output).await
+    let mut imported = client.vm_import(&image.name, &request).await;
+    if let Some(zone) = time_zone::proposed(&imported) {
+        request.time_zone = Some(zone);
+        imported = client.vm_import(&image.name, &request).await;
+    }
+    wait_for_disks(client, &imported?, &import.wait, output).await
 }
 
 impl Import {

@@ -5,6 +5,7 @@ import { api } from "~/api/client";
 import { useApi, useItems } from "~/api/queries";
 import { Page } from "~/components/Page";
 import { QueryView } from "~/components/QueryView";
+import { TimeZoneField } from "~/components/TimeZoneField";
 import { Wizard } from "~/components/Wizard";
 import { AntiSpoofingQuestion } from "~/forms/import-anti-spoofing";
 import { MappingFields } from "~/forms/import-plan-fields";
@@ -88,6 +89,9 @@ export function ImportCreatePage() {
               portGroups={preview.data?.port_groups}
               {...bind("anti_spoofing")}
             />
+            {chosen.some(({ os }) => os?.startsWith("windows")) && (
+              <TimeZoneField none="Choose for the Windows guests" {...bind("time_zone")} />
+            )}
             <QueryView query={preview}>{(data) => <DryRun preview={data} form={form} />}</QueryView>
           </>
         )}

@@ -25,6 +25,7 @@ export interface Draft extends Cutover {
   skip_blocked: boolean;
   anti_spoofing?: boolean;
   new_identity: boolean;
+  time_zone: string;
   vmware_tools: boolean;
 }
 
@@ -39,6 +40,7 @@ export function useDraft() {
     start_after_copy: false,
     skip_blocked: false,
     new_identity: false,
+    time_zone: "",
     vmware_tools: true,
     shut_down_sources: false,
     force_power_off: false,
@@ -76,6 +78,7 @@ export function planRequest({ vms, vmware_tools, ...draft }: Draft): ImportPlanC
     ...draft,
     selection: { vms },
     no_vmware_tools: !vmware_tools,
+    time_zone: draft.time_zone || undefined,
     start_after_copy: draft.mode === "copy" && draft.start_after_copy,
     sync_interval_seconds: draft.mode === "warm" ? draft.sync_interval_seconds : undefined,
     require_snapshot: draft.mode === "instant" ? draft.require_snapshot : undefined,

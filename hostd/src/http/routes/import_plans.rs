@@ -9,6 +9,7 @@ use hostd_state::jobs::imports::{ImportChange, Inspections};
 use hostd_sys::tasks::spawn_blocking;
 
 use super::import_sources::{import_command, import_service, import_source};
+use super::time_zones;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::error::internal;
 
@@ -54,7 +55,8 @@ pub(super) async fn import_plan_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
     let mut spec: ImportPlanCreate = call.body()?;
-    call.complete(|state, _| state.plan_defaults(&mut spec))?;
+    call.complete(|state, _| state.import_plan_defaults(&mut spec))?;
+    time_zones::rules(spec.time_zone.as_deref())?;
     let (listed, found, state) = dry_run_inputs(&call, &spec).await?;
     let (host, revision) = (call.context.host()?, state.revision());
     let preview = spawn_blocking(move || state.import_preview(host, &spec, &listed, &found)).await;
@@ -64,7 +66,8 @@ pub(super) async fn import_plan_preview(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
     let mut spec: Box<ImportPlanCreate> = call.body()?;
-    call.complete(|state, _| state.plan_defaults(&mut spec))?;
+    call.complete(|state, _| state.import_plan_defaults(&mut spec))?;
+    let zone = time_zones::rules(spec.time_zone.as_deref())?;
     let object = spec.name.to_string();
     let (exists, _) = call.look(|state| {
         let mut plans = state.import_plans();
@@ -81,16 +84,30 @@ pub(super) async fn import_plan_create(call: Call) -> Result<Reply, ApiError> {
         vms = selected.map_err(|error| internal("the dry run failed", &error))??;
     }
     let plan = ImportPlanId::mint();
-    save(&call, &object, ImportChange::PlanCreate { plan, spec, vms }).await
+    save(
+        &call,
+        &object,
+        ImportChange::PlanCreate {
+            plan,
+            spec,
+            vms,
+            zone,
+        },
+    )
+    .await
 }
 
 pub(super) async fn import_plan_update(call: Call) -> Result<Reply, ApiError> {
     let mut update: Box<api::import_plans::ImportPlanUpdate> = call.body()?;
     let (plan, object) = plan_of(&call)?;
-    if let Some(it) = &mut update.mappings {
-        call.complete(|state, _| state.default_pool(&mut it.pool, &mut it.local))?;
-    }
-    save(&call, &object, ImportChange::PlanUpdate { plan, update }).await
+    call.complete(|state, _| state.import_update_defaults(plan, &mut update))?;
+    let zone = time_zones::rules(update.time_zone.as_deref())?;
+    save(
+        &call,
+        &object,
+        ImportChange::PlanUpdate { plan, update, zone },
+    )
+    .await
 }
 
 pub(super) async fn import_plan_start(call: Call) -> Result<Reply, ApiError> {

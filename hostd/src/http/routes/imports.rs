@@ -5,6 +5,7 @@ use api::appliances::{Appliance, VmImport, VmImportPreview};
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::images::{ImageFormat, ImageKind};
 use api::vms::VmMade;
+use hostd_state::jobs::imports::check_utc_clock;
 use hostd_state::transitions::vms::import::{Differences, property_value};
 use hostd_state::{Command, State, VmRecord};
 
@@ -90,6 +91,9 @@ fn command(call: &Call, request: &VmImport, vm: VmId) -> Result<(Command, Applia
         Some((image.id, appliance.unwrap_or_default()))
     })?;
     let (image, appliance) = found.ok_or_else(|| not_found("image", &reference))?;
+    if request.rtc_offset_seconds.is_none() {
+        check_utc_clock(request.name.as_str(), request.os.unwrap_or(appliance.os))?;
+    }
     let (disks, cdroms) = (appliance.disks.iter(), appliance.cdroms.iter());
     let command = Command::VmImport {
         vm,

@@ -1,5 +1,6 @@
 //! Imports from vCenter: sources, and the phases of a plan's VMs.
 
+mod defaults;
 mod preview;
 mod protection;
 mod warm;
@@ -108,7 +109,12 @@ fn started_with(spec: ImportPlanCreate, count: u8, power: ImportSourcePower) -> 
         ..source_vm(number)
     };
     let vms = (0..count).map(listed).collect();
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
     world

@@ -228,7 +228,12 @@ impl Bench {
         };
         let spec = Box::new(spec);
         let vms = vec![vm.clone()];
-        self.apply(ImportChange::PlanCreate { plan, spec, vms });
+        self.apply(ImportChange::PlanCreate {
+            plan,
+            spec,
+            vms,
+            zone: None,
+        });
         let spec = Default::default();
         self.apply(ImportChange::Start { plan, spec });
         let ids = ImportIds {

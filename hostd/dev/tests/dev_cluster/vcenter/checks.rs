@@ -150,7 +150,7 @@ async fn a_dry_run_tries_privileges_files_and_space() -> Result<()> {
 
     it.set_faults(|_| {})?;
     it.vcenter.set_free_space(DATASTORES[0], 1 << 30)?;
-    is_blocked(&it, "base", "a warm copy needs").await?;
+    is_blocked(&it, "base", "snapshots need").await?;
     let directory = it.vcenter.directory(DATASTORES[0], "base")?;
     fs::remove_file(directory.join("base.vmdk"))?;
     assert_eq!(

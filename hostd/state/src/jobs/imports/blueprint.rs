@@ -189,6 +189,7 @@ fn request(order: &Order<'_>, nics: &[ApplianceNic]) -> Result<VmImport, Refused
     let mappings = &order.spec.mappings;
     let mut request = VmImport::new(order.name.clone());
     request.anti_spoofing = order.spec.anti_spoofing;
+    request.time_zone = (order.spec.time_zone.clone()).filter(|_| order.source.os.knows_hyperv());
     request.new_identity = order.spec.new_identity;
     request.no_vmware_tools = order.spec.no_vmware_tools;
     for nic in nics {

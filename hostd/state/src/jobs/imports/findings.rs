@@ -170,17 +170,17 @@ impl Findings {
                     .push(format!("{message}; {}", protection::RISK));
             }
         }
-        if order.method() != ImportMethod::Warm {
-            return;
-        }
-        for fault in found
-            .datastores
-            .iter()
-            .filter_map(|it| it.admits_copy().err())
-        {
+        let is_warm = order.method() == ImportMethod::Warm;
+        // The snapshot of an instant cutover grows only if somebody powers the source on.
+        let check = match is_warm {
+            true => SourceDatastore::admits_copy,
+            false => SourceDatastore::sustains_copy,
+        };
+        let datastores = (found.datastores.iter()).filter(|_| order.requires_snapshot());
+        for fault in datastores.filter_map(|it| check(it).err()) {
             self.block(fault.cause, &fault.next);
         }
-        if let Some(why) = found.lacks(EXPORT) {
+        if let Some(why) = found.lacks(EXPORT).filter(|_| is_warm) {
             let text = "the copy fails if the running VM locks its files, as it can on VMFS";
             self.warnings.push(format!("{text}: {why}"));
         }

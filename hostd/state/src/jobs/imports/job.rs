@@ -10,7 +10,7 @@ use api::units::Percent;
 use super::{phases, plans};
 use crate::records::imports::Entry;
 use crate::records::tasks::Work;
-use crate::records::{Fault, Refused, State};
+use crate::records::{Fault, Feature, Refused, State};
 use crate::transitions::Step;
 use crate::transitions::images::superseded;
 use crate::transitions::tasks::jobs::Status;
@@ -61,7 +61,15 @@ pub(crate) fn status(state: &State, task: &Task, indexes: &BTreeSet<usize>) -> S
         let sum: u64 = entries.iter().map(|it| percent(state, task.kind, it)).sum();
         return Status::Running(Percent((sum / entries.len() as u64) as u8));
     }
-    if let Some(entry) = entries.iter().find(|it| it.phase == ImportPhase::Failed)
+    // A finished import has a condition only if its VM could not be started.
+    let has_failed = |entry: &Entry| match entry.phase {
+        ImportPhase::Done => {
+            let is_down = entry.our_vm(state).is_some_and(|vm| !vm.is_up());
+            is_down && entry.condition.is_some() && state.has(Feature::GuardedImports)
+        }
+        phase => phase == ImportPhase::Failed,
+    };
+    if let Some(entry) = entries.iter().find(|it| has_failed(it))
         && let Some(condition) = &entry.condition
     {
         let mut error = error_of(condition);

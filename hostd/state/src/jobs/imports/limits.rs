@@ -9,7 +9,7 @@ use api::import_sources::{ImportSourceVm, SOURCE_TEXT_MAX, SOURCE_VM_BYTES_MAX};
 use api::vms::NOTES_LEN_MAX;
 use serde::Serialize;
 
-use crate::records::{Fault, Refused};
+use crate::records::{Fault, Feature, Refused, State};
 
 /// Largest identity of a source VM, in bytes of JSON.
 pub(super) const IDENTITY_BYTES_MAX: usize = 128 << 10;
@@ -107,6 +107,20 @@ pub(super) fn check_vms(vms: &[ImportSourceVm]) -> Result<(), Refused> {
     Err(too_large(what, PLAN_BYTES_MAX, hint))
 }
 
+/// [`check_settings`], and the checks that depend on the cluster's level.
+pub(super) fn check_settings_in(state: &State, spec: &ImportPlanCreate) -> Result<(), Refused> {
+    check_settings(spec)?;
+    let message = match (spec.require_snapshot, spec.mode) {
+        (None | Some(false), _) | (_, ImportMode::Instant) => return Ok(()),
+        _ if !state.has(Feature::GuardedImports) => {
+            "`require_snapshot` requires the mode `instant`"
+        }
+        (_, ImportMode::Copy) => return Ok(()),
+        _ => "`require_snapshot` requires the mode `instant` or `copy`",
+    };
+    Err(Refused::invalid(message, "omit the setting"))
+}
+
 pub(super) fn check_settings(spec: &ImportPlanCreate) -> Result<(), Refused> {
     let ranges = [
         ("concurrency", spec.concurrency, CONCURRENCY_MAX),
@@ -142,10 +156,6 @@ pub(super) fn check_settings(spec: &ImportPlanCreate) -> Result<(), Refused> {
     }
     if spec.sync_interval_seconds.is_some() && spec.mode != ImportMode::Warm {
         let message = "`sync_interval_seconds` requires the mode `warm`";
-        return Err(Refused::invalid(message, "omit the setting"));
-    }
-    if spec.require_snapshot == Some(true) && spec.mode != ImportMode::Instant {
-        let message = "`require_snapshot` requires the mode `instant`";
         return Err(Refused::invalid(message, "omit the setting"));
     }
     let (selection, mappings) = (&spec.selection, &spec.mappings);

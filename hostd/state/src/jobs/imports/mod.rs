@@ -19,6 +19,7 @@ mod alerts;
 mod blockers;
 mod blueprint;
 mod cutover;
+mod defaults;
 mod differences;
 mod findings;
 pub(crate) mod job;
@@ -45,12 +46,14 @@ use api::import_sources::{ImportSourceCreate, ImportSourceUpdate, ImportSourceVm
 use serde::{Deserialize, Serialize};
 
 pub use self::blueprint::ImportIds;
+pub use self::defaults::check_utc_clock;
 pub use self::findings::{Inspection, Inspections};
 pub use self::passes::{CopyWork, PassOrder, PassReport};
 pub(crate) use self::phases::{abandon, proceed};
 pub use self::reports::{ImportReport, SHUTTING_DOWN, SOURCE_CHANGED};
 pub use self::snapshots::SNAPSHOT_PREFIX;
 pub use self::space::{SOURCE_SPACE, SourceDatastore};
+use crate::records::backups::ZoneRules;
 use crate::records::{Fault, Outcome, Refused};
 use crate::transitions::Step;
 
@@ -74,16 +77,21 @@ pub enum ImportChange {
     },
     /// Removes a source that no plan uses.
     SourceDelete { source: ImportSourceId },
-    /// Creates a plan. `vms` is the result of [`crate::records::State::import_plan_vms`].
+    /// Creates a plan. `vms` is the result of [`crate::records::State::import_plan_vms`], and
+    /// `zone` has the rules of its time zone.
     PlanCreate {
         plan: ImportPlanId,
         spec: Box<ImportPlanCreate>,
         vms: Vec<ImportSourceVm>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<ZoneRules>,
     },
-    /// Changes a plan's settings.
+    /// Changes a plan's settings. `zone` has the rules of a new time zone.
     PlanUpdate {
         plan: ImportPlanId,
         update: Box<ImportPlanUpdate>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        zone: Option<ZoneRules>,
     },
     /// Queues VMs for their cutover.
     Start {
@@ -163,8 +171,13 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ImportChange) -> Result<Outcom
             product,
         } => sources::update(step, *source, update, product.as_deref()),
         SourceDelete { source } => sources::delete(step, *source),
-        PlanCreate { plan, spec, vms } => plans::create(step, *plan, spec, vms),
-        PlanUpdate { plan, update } => plans::update(step, *plan, update),
+        PlanCreate {
+            plan,
+            spec,
+            vms,
+            zone,
+        } => plans::create(step, *plan, spec, vms, zone.as_ref()),
+        PlanUpdate { plan, update, zone } => plans::update(step, *plan, update, zone.as_ref()),
         Start { plan, spec } => requests::start(step, *plan, spec),
         Retry { plan, spec } => requests::retry(step, *plan, spec),
         Rollback { plan, spec } => requests::rollback(step, *plan, spec),

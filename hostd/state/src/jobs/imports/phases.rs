@@ -57,6 +57,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         while plans::get(step.state, id).is_ok_and(|plan| passes::grant_turns(step, &plan)) {
             update(step, id, advance);
         }
+        update(step, id, protection::guard_start);
         update(step, id, snapshots::release_unneeded);
         admit(step, id);
     }
@@ -232,7 +233,8 @@ pub(super) fn resume(step: &mut Step<'_>, entry: &mut Entry) {
 
 /// Starts our VM, unless a user already has. A refusal becomes the entry's condition.
 fn start_vm(step: &mut Step<'_>, entry: &mut Entry) {
-    let vm = entry.our_vm(step.state).filter(|vm| vm.generation == 0);
+    let vm = entry.our_vm(step.state);
+    let vm = vm.filter(|vm| vm.generation == 0 || (entry.is_held && !vm.is_up()));
     let result = vm.map(|vm| vm.id).map(|id| {
         let task = step.derived_task(id);
         life::start(step, id, task, false).map(|_| job::adopt(step, id, task))

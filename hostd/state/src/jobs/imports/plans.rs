@@ -8,6 +8,7 @@ use api::import_plans::{IMPORT_PLANS_MAX, ImportPlanCreate, ImportPlanUpdate};
 use api::import_sources::ImportSourceVm;
 
 use super::{findings, limits, requests, selection, snapshots, sources};
+use crate::records::backups::ZoneRules;
 use crate::records::imports::{Entry, PlanRecord};
 use crate::records::{Outcome, Refused, State};
 use crate::transitions::Step;
@@ -37,6 +38,7 @@ pub(super) fn create(
     id: ImportPlanId,
     spec: &ImportPlanCreate,
     vms: &[ImportSourceVm],
+    zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
     let plans = &step.state.imports.plans;
     Step::fresh(plans, "import plan", id.0, &spec.name)?;
@@ -47,7 +49,7 @@ pub(super) fn create(
         ));
     }
     let source = sources::get(step.state, &spec.source)?.id;
-    limits::check_settings(spec)?;
+    limits::check_settings_in(step.state, spec)?;
     limits::check_vms(vms)?;
     let mut ids = BTreeSet::new();
     if let Some(twice) = vms.iter().find(|vm| !ids.insert(vm.id.clone())) {
@@ -61,6 +63,7 @@ pub(super) fn create(
         id,
         source,
         spec: spec.clone(),
+        zone: ZoneRules::checked(spec.time_zone.as_ref(), zone)?,
         entries: vms.iter().map(entry).collect(),
         created_at: step.at,
         revision: step.revision,
@@ -72,6 +75,7 @@ pub(super) fn update(
     step: &mut Step<'_>,
     id: ImportPlanId,
     update: &ImportPlanUpdate,
+    zone: Option<&ZoneRules>,
 ) -> Result<Outcome, Refused> {
     let mut plan = Arc::unwrap_or_clone(get(step.state, id)?);
     let spec = &mut plan.spec;
@@ -95,7 +99,11 @@ pub(super) fn update(
     if let Some(limit) = update.bandwidth_mib_per_second {
         spec.bandwidth_mib_per_second = (limit > 0).then_some(limit);
     }
-    limits::check_settings(spec)?;
+    spec.anti_spoofing = update.anti_spoofing.or(spec.anti_spoofing);
+    if let Some(zone) = ZoneRules::checked(update.time_zone.as_ref(), zone)? {
+        (spec.time_zone, plan.zone) = (Some(zone.name.clone()), Some(zone));
+    }
+    limits::check_settings_in(step.state, spec)?;
     plan.revision = step.revision;
     step.state.imports.plans.put(plan);
     Ok(Outcome::object(id.0))

@@ -97,7 +97,7 @@ fn dry_run<'v>(
     listed: &'v [ImportSourceVm],
     inspections: &Inspections,
 ) -> Result<(ImportPlanPreview, Vec<&'v ImportSourceVm>), Refused> {
-    limits::check_settings(spec)?;
+    limits::check_settings_in(state, spec)?;
     let plan = (
         ImportPlanId(Uuid::max()),
         sources::get(state, &spec.source)?.id,
@@ -105,6 +105,9 @@ fn dry_run<'v>(
     let mut warnings = Vec::new();
     let selected = selection::select(&spec.selection, listed, &mut warnings)?;
     limits::check_count(selected.len())?;
+    if spec.time_zone.is_none() && state.has(Feature::GuardedImports) {
+        (selected.iter()).try_for_each(|vm| super::check_utc_clock(&vm.name, vm.os))?;
+    }
     warnings.extend(unused_mappings(&spec.mappings, &selected));
 
     let mut future = state.clone();

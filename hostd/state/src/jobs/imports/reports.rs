@@ -282,6 +282,7 @@ fn during_copy(
                 (Work::StopSource { .. }, ImportReport::SourceStopped) if passes.is_warm => {
                     passes.activity = Activity::Snapshot;
                     (entry.phase, entry.condition) = (ImportPhase::Copying, None);
+                    follow_time_zone(step, plan, entry);
                     snapshots::request(step, plan, entry);
                 }
                 (Work::ConfirmSource, ImportReport::Confirmed) => {
@@ -292,6 +293,21 @@ fn during_copy(
             }
         }
     }
+}
+
+/// Daylight saving time may have begun or ended during a warm copy. A user's own offset stays.
+fn follow_time_zone(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) -> Option<()> {
+    let offset = |at| plan.rtc_offset(&entry.source, at);
+    let (old, new) = (offset(entry.created_at?)?, offset(step.at)?);
+    let mut vm = entry.our_vm(step.state)?.clone();
+    if old != new && vm.rtc_offset_seconds == old {
+        if vm.revision == entry.vm_revision {
+            entry.vm_revision = step.revision;
+        }
+        vm.rtc_offset_seconds = new;
+        step.put_vm(vm);
+    }
+    Some(())
 }
 
 fn no_snapshot(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry, fault: &Fault) {
@@ -374,13 +390,16 @@ fn create(
     let method = entry.method(plan);
     source.needs_export |= method == ImportMethod::Export;
     let order = Order::new(plan, &source, &entry.name);
-    let blueprint = blueprint::design(step, &order, Some(host), ids)?;
+    let mut blueprint = blueprint::design(step, &order, Some(host), ids)?;
     let passes = passes_of(order.method());
     if passes != passes_of(method) {
         return Err(Refused::invalid(
             "the source VM's storage or type has changed since the plan was created",
             "create a new plan",
         ));
+    }
+    if let Some(offset) = plan.rtc_offset(&source, step.at) {
+        blueprint.vm.rtc_offset_seconds = offset;
     }
     blueprint.create(step)?;
     step.state.imports.created.insert(ids.vm, (plan.id, index));
@@ -396,6 +415,10 @@ fn create(
         volumes: ids.volumes.iter().map(|(volume, _)| *volume).collect(),
         identity: Some(identity),
         starts: order.starts(),
+        // A template cannot be powered on, so it needs no snapshot.
+        is_held: method == ImportMethod::Cold
+            && !source.template
+            && step.state.has(Feature::GuardedImports),
         started_at: entry.started_at,
         created_at: Some(step.at),
         passes,

@@ -54,7 +54,7 @@ impl SourceDatastore {
         let (name, free, needed) = (quoted(&self.name), Bytes(self.free_bytes), Bytes(needed));
         Err(Fault::new(
             SOURCE_SPACE,
-            format!("datastore {name} has {free} free, but a warm copy needs {needed}"),
+            format!("datastore {name} has {free} free, but the import's snapshots need {needed}"),
             "free space on the datastore, or use the mode `copy`",
         ))
     }

@@ -29,6 +29,8 @@ impl Entry {
         let snapshots = state
             .import_snapshots()
             .filter(|it| it.plan == plan.id && it.is_on(plan, self));
+        let is_outdated = self.phase == ImportPhase::Done && self.has_run(state);
+        let condition = self.condition.clone().filter(|_| !is_outdated);
         ImportPlanVm {
             source_id: self.source.id.clone(),
             source_name: self.source.name.clone(),
@@ -36,7 +38,7 @@ impl Entry {
             name: name.clone(),
             vm: self.vm,
             phase: self.phase,
-            condition: self.condition.clone().or_else(|| self.delay(state, plan)),
+            condition: condition.or_else(|| self.delay(state, plan)),
             progress,
             started_at: self.started_at,
             created_at: self.created_at,
@@ -192,6 +194,7 @@ impl State {
             anti_spoofing: spec.anti_spoofing,
             new_identity: spec.new_identity,
             no_vmware_tools: spec.no_vmware_tools,
+            time_zone: spec.time_zone,
         }
     }
 }

@@ -39,6 +39,11 @@ impl ZoneRules {
         }
         Ok(rules.cloned())
     }
+
+    /// The offset from UTC at a given time.
+    pub(crate) fn offset_seconds(&self, at: Millis) -> i64 {
+        LocalTime::of(self).offset(minutes(at)) * 60
+    }
 }
 
 /// Converts between UTC and local time, both in minutes since the epoch.

@@ -22,8 +22,9 @@ use uuid::Uuid;
 pub use self::passes::PassCheckpoint;
 use self::passes::{Activity, Cutover, Passes};
 pub use self::sources::{SourceRecord, SourceSnapshot, SourceUsage};
+use crate::records::backups::ZoneRules;
 use crate::records::table::Record;
-use crate::records::{Refused, State, Table, VmRecord, VolumeRecord};
+use crate::records::{Feature, Refused, State, Table, VmRecord, VolumeRecord};
 
 /// The code of a fault that keeps a copy from beginning: the source VM is not powered off.
 pub const SOURCE_RUNNING: &str = "source_running";
@@ -37,6 +38,9 @@ pub struct PlanRecord {
     pub source: ImportSourceId,
     /// Its name and settings.
     pub spec: ImportPlanCreate,
+    /// The rules of its time zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) zone: Option<ZoneRules>,
     /// Its VMs. The list never changes, so an index identifies an entry.
     pub entries: Vec<Entry>,
     /// When it was created.
@@ -49,6 +53,12 @@ impl PlanRecord {
     /// How many VMs are imported at once.
     pub fn concurrency(&self) -> u32 {
         self.spec.concurrency.unwrap_or(CONCURRENCY_DEFAULT)
+    }
+
+    /// The offset of a Windows guest's clock, if the plan has a time zone.
+    pub(crate) fn rtc_offset(&self, vm: &ImportSourceVm, at: Millis) -> Option<i64> {
+        let zone = self.zone.as_ref().filter(|_| vm.os.knows_hyperv())?;
+        Some(zone.offset_seconds(at))
     }
 
     pub(crate) fn sync_interval_seconds(&self) -> u32 {
@@ -105,6 +115,9 @@ pub struct Entry {
     pub finishes_copy: bool,
     /// Our VM is still to be started.
     pub starts: bool,
+    /// The guest of a plain copy has not run, even if a user has started its VM.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_held: bool,
     /// Our VM is to be deleted before the next cutover.
     pub discards: bool,
     /// Set until a rollback has succeeded.
@@ -148,6 +161,7 @@ impl Entry {
             identity: None,
             source_changed: false,
             starts: false,
+            is_held: false,
             discards: false,
             rollback: None,
             started_at: None,
@@ -211,7 +225,7 @@ impl Entry {
     /// Whether our guest may have run, if only in the cluster before a recovery.
     pub(crate) fn has_run(&self, state: &State) -> bool {
         self.our_vm(state)
-            .is_some_and(|vm| vm.generation > 0 || self.vm_revision == 0)
+            .is_some_and(|vm| (vm.generation > 0 && !self.is_held) || self.vm_revision == 0)
     }
 
     /// Whether our guest has written data that is readable only together with the source's files.
@@ -474,6 +488,12 @@ impl State {
             .is_some_and(|(_, _, entry)| entry.needs_source(self))
     }
 
+    /// Whether a VM's host must delay its launch until the import's source has a snapshot.
+    pub fn awaits_source_snapshot(&self, vm: VmId) -> bool {
+        self.import_of(vm)
+            .is_some_and(|(_, _, entry)| entry.is_held && entry.needs_source(self))
+    }
+
     /// Whether a VM's imported volumes are written in passes, and so have no presence maps.
     pub fn is_copied_in_passes(&self, vm: VmId) -> bool {
         self.import_of(vm)
@@ -487,11 +507,12 @@ impl State {
         };
         let problem = entry.source_problem.as_ref();
         let source_runs = problem.is_some_and(|it| it.code == SOURCE_RUNNING);
+        let is_exclusive = self.has(Feature::GuardedImports) && !plan.spec.new_identity;
         let (why, hint) = if entry.rollback.is_some() || entry.cutover.abort.is_some() {
             ("is being rolled back", "complete the rollback first")
         } else if entry.discards {
             ("is being repeated", "wait for the new VM")
-        } else if source_runs && vm.generation == 0 {
+        } else if source_runs && (vm.generation == 0 || is_exclusive) {
             ("has a source that is running", "shut the source VM down")
         } else if !entry.needs_source(self) {
             if !entry.source_restarted || !entry.shares_mac_with(vm) {

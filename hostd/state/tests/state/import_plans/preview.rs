@@ -120,7 +120,12 @@ fn link_state_and_inventory_are_kept_from_level_7_and_reported_before() {
         .state
         .import_plan_vms(HOST, &spec, &vms, &Inspections::new());
     let (plan, spec, vms) = (PLAN, Box::new(spec), vms.unwrap());
-    let create = import(ImportChange::PlanCreate { plan, spec, vms });
+    let create = import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    });
     old.state.understood(&Meta::default(), &create).unwrap();
 }
 
@@ -158,7 +163,9 @@ fn windows_with_nested_virtualization_is_reported_as_slow() {
     let mut vms: Vec<_> = (0..3).map(source_vm).collect();
     (vms[0].os, vms[1].os) = (api::vms::Os::WindowsServer, api::vms::Os::WindowsServer);
     (vms[1].nested_virtualization, vms[2].nested_virtualization) = (true, true);
-    let preview = preview(&world, &spec(ImportMode::Copy), &vms);
+    let mut spec = spec(ImportMode::Copy);
+    spec.time_zone = Some("UTC".into());
+    let preview = preview(&world, &spec, &vms);
     let changes = preview.vms.iter().map(|it| it.changed.concat());
     let is_slow = changes.map(|it| it.contains("memory integrity"));
     assert_eq!(Vec::from_iter(is_slow), [false, true, false]);
@@ -238,7 +245,7 @@ fn what_blocks_a_vm_depends_on_the_mode() {
         (ImportMode::Instant, ["vSAN", "", "", ""]),
         (
             ImportMode::Warm,
-            ["", "independent", "RemoveSnapshot", "a warm copy needs"],
+            ["", "independent", "RemoveSnapshot", "snapshots need"],
         ),
     ] {
         let preview = world()

@@ -181,7 +181,12 @@ fn a_new_plan_waits_for_a_removal_although_its_vm_has_another_id() {
     world.ok(import(ImportChange::PlanDelete { plan: PLAN }));
 
     let (plan, spec, vms) = (PLAN, Box::new(spec(ImportMode::Copy)), vec![vm]);
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
     assert_eq!((entry(&world).phase, clean_up(&mut world)), (Queued, 1));
@@ -198,7 +203,12 @@ fn a_running_import_gets_its_snapshot_once_all_hosts_are_updated() {
         Box::new(spec(ImportMode::Instant)),
         vec![source_vm(0)],
     );
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
     shut_down(&mut world);

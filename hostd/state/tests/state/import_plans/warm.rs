@@ -157,7 +157,12 @@ fn a_refusal_suggests_the_cutover_until_it_is_requested() {
 fn a_cutover_before_the_start_suggests_the_start() {
     let mut world = world();
     let (plan, spec, vms) = (PLAN, Box::new(spec(ImportMode::Warm)), vec![source_vm(0)]);
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanCutover {
         vms: Vec::new(),
         at: None,
@@ -329,7 +334,12 @@ fn a_vsan_vm_waits_for_its_cutover_and_is_then_exported() {
     let (mut world, mut vm) = (world(), source_vm(0));
     vm.disks[0].backing = ImportSourceBacking::Vsan;
     let (plan, spec, vms) = (PLAN, Box::new(spec(ImportMode::Warm)), vec![vm.clone()]);
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
     assert_eq!(
@@ -352,7 +362,12 @@ fn a_failed_export_restarts_its_source() {
     let (mut world, mut vm) = (world(), source_vm(0));
     vm.needs_export = true;
     let (plan, spec, vms) = (PLAN, Box::new(spec(ImportMode::Copy)), vec![vm.clone()]);
-    world.ok(import(ImportChange::PlanCreate { plan, spec, vms }));
+    world.ok(import(ImportChange::PlanCreate {
+        plan,
+        spec,
+        vms,
+        zone: None,
+    }));
     let spec = ImportPlanStart::default();
     world.ok(import(ImportChange::Start { plan, spec }));
     shut_down(&mut world);

@@ -134,7 +134,7 @@ impl Differences {
                 "the TPM is new; keys sealed to the old TPM, such as BitLocker's, need recovery",
             ),
             (
-                request.rtc_offset_seconds.is_none() && vm.os.knows_hyperv(),
+                request.rtc_offset_seconds.is_none() && request.time_zone.is_none() && vm.os.knows_hyperv(),
                 "the clock is on UTC, but Windows expects local time; set the VM's time zone before \
                  you start it",
             ),
