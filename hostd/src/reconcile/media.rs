@@ -1,8 +1,10 @@
 //! Discs in the drives of VMs that run.
 
 use api::ids::{ImageId, VmId};
-use api::vms::VmExit;
+use api::vms::{VmExit, VmPhase};
 use hostd_state::{Command, Fault, VmReport};
+use hostd_sys::fault;
+use hostd_vms::seeds;
 use tracing::info;
 
 use super::vms::VmLoop;
@@ -24,6 +26,51 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             media.iter().zip(&have).any(|(want, have)| want != have)
         });
         wanted
+    }
+
+    /// The VMs, with their generations, whose CD may have an answer file that was withdrawn.
+    pub(super) fn stale_answer_files(&self) -> Vec<(VmId, u64)> {
+        self.agreed.read(|state| {
+            let stale = state.vms().filter(|vm| {
+                vm.windows().is_some_and(|it| it.has_stale_disc)
+                    && vm.host == self.host
+                    && matches!(vm.phase, VmPhase::Running | VmPhase::Paused)
+                    && vm.migrations.active.is_none()
+            });
+            stale.map(|vm| (vm.id, vm.generation)).collect()
+        })
+    }
+
+    /// Inserts the empty CD with which a new process would be launched.
+    pub(super) async fn remove_answer_file(
+        &self,
+        vm: VmId,
+        generation: u64,
+    ) -> Result<(), RoundError> {
+        let launcher = &self.backends.launcher;
+        let seed = (self.agreed).read(|state| seeds::of(state.vm(vm)?).into_iter().next());
+        let (Some(seed), Some(own)) = (seed, launcher.media(vm)) else {
+            return Ok(());
+        };
+        let file = seed.open().map_err(|error| {
+            let cause = format!("could not generate an empty CD: {error}");
+            fault(
+                "medium_not_changed",
+                cause,
+                "the host retries automatically",
+            )
+        })?;
+        // The drive follows the VM's own, and the launcher records no image for it.
+        let disc = Some((ImageId(uuid::Uuid::nil()), file));
+        launcher.change_medium(vm, own.len() as u8, disc).await?;
+        let report = VmReport::AnswerFileRemoved;
+        let observed = Command::VmObserved {
+            vm,
+            generation,
+            report,
+        };
+        self.agreed.report(observed).await?;
+        Ok(())
     }
 
     /// Takes out the discs that a guest has ejected before it rebooted or powered off. Its next

@@ -2,6 +2,7 @@
 //! stopped, and the clock offset that the guest has set.
 
 use api::ids::VmId;
+use hostd_state::records::Feature;
 use hostd_state::records::vms::DEVICE_STOPPED;
 use hostd_state::{Command, VmRecord, VmReport};
 use hostd_vms::{Incidents, Launcher, rtc};
@@ -25,6 +26,13 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 offset.filter(|seconds| rtc::has_moved(record.rtc_offset_seconds, *seconds));
             let mut reports = incident_reports(record, incidents);
             reports.extend(offset.map(VmReport::RtcOffset));
+            if let Some(wanted) = awaited_name(record).filter(|_| state.has(Feature::AnswerFileExpiry))
+                && let Some(name) = launcher.guest_name(vm)
+                // VMware Tools append the domain.
+                && name.split('.').next().is_some_and(|it| it.eq_ignore_ascii_case(wanted))
+            {
+                reports.push(VmReport::WindowsNamed);
+            }
             reports
         })
     }
@@ -44,6 +52,12 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         }
         Ok(())
     }
+}
+
+/// The computer name that Windows Setup has yet to give the guest.
+fn awaited_name(vm: &VmRecord) -> Option<&str> {
+    vm.windows().filter(|it| it.awaits_name())?;
+    vm.cloud_init.as_ref()?.config.hostname.as_deref()
 }
 
 fn incident_reports(vm: &VmRecord, incidents: Incidents) -> Vec<VmReport> {

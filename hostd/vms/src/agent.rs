@@ -161,13 +161,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Agent<S> {
         self.ask::<Value>("guest-ping", json!({})).await.map(drop)
     }
 
+    pub(crate) async fn host_name(&mut self) -> Result<Option<String>, AgentError> {
+        let host: Option<HostName> = known(self.ask("guest-get-host-name", json!({})).await)?;
+        Ok(host.map(|host| shown(&host.name)))
+    }
+
     /// What it says of itself and its guest. What it does not know is left out.
     ///
     /// # Errors
     /// It does not answer as it must.
     pub async fn describe(&mut self) -> Result<GuestAgent, AgentError> {
         let info: Option<Info> = known(self.ask("guest-info", json!({})).await)?;
-        let host: Option<HostName> = known(self.ask("guest-get-host-name", json!({})).await)?;
+        let host_name = self.host_name().await?;
         let os: Option<OsInfo> = known(self.ask("guest-get-osinfo", json!({})).await)?;
         let interfaces = self.interfaces().await?;
         Ok(GuestAgent {
@@ -176,7 +181,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Agent<S> {
                 .as_ref()
                 .and_then(|info| telemetry::features(&info.supported_commands)),
             version: info.map(|info| shown(&info.version)),
-            host_name: host.map(|host| shown(&host.name)),
+            host_name,
             os: os.map(Into::into),
             interfaces,
             frozen: known(self.is_frozen().await)?,

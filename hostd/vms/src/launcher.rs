@@ -219,6 +219,12 @@ pub trait Launcher: Send + Sync + 'static {
     /// Whether the guest agent has answered since the process started.
     fn agent_answers(&self, vm: VmId, generation: u64) -> bool;
 
+    /// The host name that the guest agent last reported. Not trusted. The agent is asked only
+    /// after a call, so the first answer is `None`.
+    fn guest_name(&self, _vm: VmId) -> Option<String> {
+        None
+    }
+
     /// The disks and NICs of a running VM.
     fn devices(&self, vm: VmId) -> impl Future<Output = Result<Vec<Device>, Fault>> + Send;
 

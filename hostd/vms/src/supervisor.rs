@@ -134,6 +134,9 @@ struct Entry {
     file_systems: Vec<api::guests::GuestFileSystem>,
     /// Whether `file_systems` was read since the agent was last asked.
     wants_file_systems: bool,
+    guest_name: Option<String>,
+    /// Whether `guest_name` was read since the agent was last asked.
+    wants_guest_name: bool,
     /// The program that has last served as the guest agent.
     provider: Option<api::guests::GuestAgentProvider>,
     guestinfo: watch::Sender<Option<ToolsRecord>>,
@@ -459,6 +462,13 @@ shared.update(vm, |entry| { entry.limits.entry(volume).and_modify(|known| *known
             }
         }
         Ok(())
+    }
+
+    fn guest_name(&self, vm: VmId) -> Option<String> {
+        let mut vms = self.shared.vms();
+        let entry = vms.get_mut(&vm)?;
+        entry.wants_guest_name = true;
+        entry.guest_name.clone()
     }
 
     fn agent_answers(&self, vm: VmId, generation: u64) -> bool {

@@ -77,7 +77,7 @@ endpoints! {
     vm_cloud_init_delete(vm): vms Delete "/vms/{vm}/cloud-init", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Sets or removes guestinfo, which every process in the guest can read. The VM may be running.
     vm_guestinfo_update(vm): vms Patch "/vms/{vm}/guestinfo", [VmConfigure on Vm], AnyHost, Run, Json<GuestinfoUpdate> => 200 Json<Vm>;
-    /// Deletes a VM's Windows answer file and its passwords. The CD is empty from the VM's next start.
+    /// Deletes a VM's Windows answer file and its passwords, and empties its CD.
     vm_answer_file_delete(vm): vms Delete "/vms/{vm}/answer-file", [VmConfigure on Vm], AnyHost, Run, NoBody => 200 Json<Vm>;
     /// Creates a full clone of a VM, which may be running, or of a snapshot. The clone can be
     /// started when the tasks complete.

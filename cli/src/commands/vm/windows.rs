@@ -21,7 +21,7 @@ pub(crate) enum Command {
         /// VM name or ID
         vm: Ref,
     },
-    /// Delete the answer file and its passwords once Windows has finished its setup
+    /// Delete the answer file and its passwords now, instead of automatically after the setup
     Delete {
         /// VM name or ID
         vm: Ref,
@@ -72,10 +72,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Delete { vm } => {
             let vm = client.vm_answer_file_delete(&vm).await?;
-            let text = format!(
-                "VM {}: answer file deleted; the CD is empty from its next start",
-                vm.name
-            );
+            let text = format!("VM {}: answer file deleted", vm.name);
             output.object(&vm, text)
         }
     }

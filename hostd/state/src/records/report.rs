@@ -147,6 +147,10 @@ pub enum VmReport {
     FramesPass,
     /// Whether the guest's file systems may have been left frozen.
     MayBeFrozen(bool),
+    /// The guest agent has reported the computer name of the answer file.
+    WindowsNamed,
+    /// The host has replaced the CD of the answer file with an empty one.
+    AnswerFileRemoved,
     /// The guest has not shut down in the time that a request gave it.
     ShutdownIgnored {
         /// Identifies the request.

@@ -21,6 +21,7 @@ fn is_needed(state: &State) -> bool {
         || state.backup_schedules().next().is_some()
         || !state.schedules.is_empty()
         || !state.usage.expiring.is_empty()
+        || super::vms::windows::needs_clock(state)
 }
 
 /// The moment `ms` after the command. It includes the time that the next tick will count.

@@ -56,10 +56,14 @@ fn assert_refused(world: &mut World, command: Command, reason: &str) {
 
 /// Three hosts, and a template that is being copied from `web`.
 fn capturing() -> World {
+    capturing_at(raise(), nic("lan"))
+}
+
+fn capturing_at(raise: Command, nic: NicSpec) -> World {
     let mut world = three::world();
-    world.ok(raise());
+    world.ok(raise);
     let spec = VmCreate {
-        nics: vec![nic("lan")],
+        nics: vec![nic],
         ovf_environment: Some(Secret("hunter2".into())),
         ..three::on_disks("web", &["data"])
     };
@@ -457,4 +461,31 @@ fn a_recovery_keeps_the_temporary_clone_and_names_it() {
     let clone = clone.name;
     let condition = world.state.templates().next().unwrap().condition.clone();
     assert!(condition.unwrap().next.contains(&format!("`{clone}`")));
+}
+
+#[test]
+fn an_existing_template_gets_its_second_copy_when_the_level_is_raised() {
+    let mut world = capturing_at(Command::LevelRaise { level: 7 }, nic("lan"));
+    world.ok(captured());
+    let copies = |world: &World| world.state.image(IMAGE).unwrap().copies.len();
+    assert_eq!(copies(&world), 0);
+    world.ok(raise());
+    assert_eq!(copies(&world), 1);
+}
+
+#[test]
+fn a_deployment_on_other_networks_keeps_the_nic_models() {
+    for (level, model) in [(7, NicModel::Virtio), (8, NicModel::Vmxnet3)] {
+        let own = NicSpec {
+            model: Some(NicModel::Vmxnet3),
+            ..nic("lan")
+        };
+        let mut world = capturing_at(Command::LevelRaise { level }, own);
+        world.ok(captured());
+        let mut command = deploy(&mut world, 1, CloudInit::default());
+        windows::spec_of(&mut command).settings.nics = Some(vec![nic("lan")]);
+        world.ok(command);
+        let vm = world.state.vms().find(|it| it.template.is_some()).unwrap();
+        assert_eq!(vm.nics[0].model, model);
+    }
 }

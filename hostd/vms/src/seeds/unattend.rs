@@ -20,7 +20,7 @@ const ADD: &str = r#" wcm:action="add""#;
 
 /// The files of the CD, if the VM has one. There are none once the answer file is deleted.
 pub(super) fn files(vm: &VmRecord) -> Option<Vec<(&'static str, String)>> {
-    let Some(answers) = &vm.windows()?.answers else {
+    let Some(answers) = vm.windows()?.offered() else {
         return Some(Vec::new());
     };
     let xml = document(vm, &vm.windows_status()?, answers);

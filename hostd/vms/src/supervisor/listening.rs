@@ -118,6 +118,14 @@ impl Shared {
         self.set_file_systems(vm, all.unwrap_or_default());
     }
 
+    async fn update_guest_name(&self, vm: VmId, agent: &mut Agent<UnixStream>) {
+        let take = |entry: &mut Entry| std::mem::take(&mut entry.wants_guest_name);
+        let is_wanted = self.vms().get_mut(&vm).is_some_and(take);
+        if is_wanted && let Ok(Ok(name)) = timeout(AGENT_WITHIN, agent.host_name()).await {
+            self.update(vm, |entry| entry.guest_name = name);
+        }
+    }
+
     fn set_file_systems(&self, vm: VmId, file_systems: Vec<GuestFileSystem>) {
         if let Some(entry) = self.vms().get_mut(&vm) {
             entry.file_systems = file_systems;
@@ -274,6 +282,7 @@ async fn look(
                 // A second connection would compete with this one for the port.
                 if let Ok(Ok(interfaces)) = timeout(AGENT_WITHIN, agent.interfaces()).await {
                     shared.set_interfaces(vm, interfaces);
+                    shared.update_guest_name(vm, &mut agent).await;
                     shared.update_file_systems(vm, &mut agent).await;
                 }
                 return Look::Answers;

@@ -141,6 +141,8 @@ impl Supervisors {
             interfaces: Vec::new(),
             file_systems: Vec::new(),
             wants_file_systems: false,
+            guest_name: None,
+            wants_guest_name: false,
             provider: None,
             guestinfo: watch::Sender::new(None),
             rtc: Default::default(),

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::cloud_init::{CloudInit, CloudInitStatus};
+use api::units::Millis;
 use api::users::Secret;
-use api::vms::{DEVICES_MAX, DiskBus, Nic};
+use api::vms::{DEVICES_MAX, DiskBus, Nic, is_default};
 use api::windows::{DomainJoin, WindowsStatus};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -99,6 +100,38 @@ pub struct WindowsRecord {
     /// `None` once the answer file is deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<Answers>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) setup: Setup,
+    /// The VM's process may still have a CD with the file, which its host has to replace.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_stale_disc: bool,
+}
+
+impl WindowsRecord {
+    /// The answers that are on the guest's CD.
+    pub fn offered(&self) -> Option<&Answers> {
+        (self.answers.as_ref()).filter(|_| self.setup.last_snapshot.is_none())
+    }
+
+    /// Whether the host has to report when the guest has its new computer name.
+    pub fn awaits_name(&self) -> bool {
+        self.offered().is_some() && !self.setup.is_named
+    }
+}
+
+/// How far Windows Setup has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct Setup {
+    /// How long the guest has run before `running_since`.
+    pub(crate) ran_ms: u64,
+    /// The steady time since which the guest runs.
+    pub(crate) running_since: Option<Millis>,
+    /// The agent has reported the new computer name.
+    pub(crate) is_named: bool,
+    /// The VM's count of reverts when it was last compared.
+    pub(crate) reverts: u32,
+    /// Set when the setup is over. Snapshots up to this number may be from before it.
+    pub(crate) last_snapshot: Option<u32>,
 }
 
 /// The settings that only the answer file needs.

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{config, disk_name, grow_first_disk};
 use crate::records::table::Record;
 use crate::records::templates::TemplateRecord;
-use crate::records::{Refused, State};
+use crate::records::{Feature, Refused, State};
 use crate::rules::affinity::Burden;
 use crate::rules::placement;
 use crate::rules::space::Need;
@@ -62,6 +62,15 @@ pub(super) fn deploy(
     grow_first_disk(&mut disks, request.disk_size)?;
     let mut common = config::overridden(&template.config, &request.settings)?;
     crate::rules::vms::spec::inherit_security(step.state, &mut common.nics, &template.config.nics);
+    if step.state.has(Feature::KeptFirewalls) {
+        // The image may have a driver only for the models that the template has.
+        let own = &template.config.nics;
+        for (index, nic) in common.nics.iter_mut().enumerate() {
+            nic.model = nic
+                .model
+                .or(own.get(index).or(own.last()).and_then(|it| it.model));
+        }
+    }
     if request.host.is_none() && !common.passthrough.is_empty() {
         return Err(Refused::invalid(
             "PCI passthrough requires a specific host",

@@ -11,7 +11,7 @@ use api::vms::{OnCrash, OnPanic, VmExit, VmIntent, VmPhase, Watchdog};
 use api::{ApiError, ErrorCode};
 
 use super::life::get;
-use super::{apply, guestinfo, leaving, order, plug, removal};
+use super::{apply, guestinfo, leaving, order, plug, removal, windows};
 use crate::records::vms::{DEVICE_STOPPED, DroppedFrames, GUEST_CRASHED, GuestCrash};
 use crate::records::vms::{DISK_FAILS, GUEST_HANGS, GUEST_PANICKED, NO_ROOM, StopMode, Want};
 use crate::records::{Fault, Outcome, Problem, Reason, Refused, VmRecord, VmReport};
@@ -203,6 +203,11 @@ pub(crate) fn observed(
                 return void;
             }
             vm.frozen_since = may_be.then_some(step.at);
+        }
+        (_, VmReport::WindowsNamed | VmReport::AnswerFileRemoved) => {
+            if windows::observed(&mut vm, report).is_none() {
+                return void;
+            }
         }
         (_, VmReport::ShutdownIgnored { revision }) => match vm.stop {
             Some(StopMode::Request {

@@ -5,16 +5,20 @@
 //! never quote a password or a product key.
 
 use api::cloud_init::CloudInit;
+use api::events::Noun;
 use api::ids::VmId;
 use api::users::Secret;
+use api::vms::VmPhase;
 use api::windows::{DomainJoin, WindowsCustomization};
 
 use super::{life, seeds};
-use crate::records::vms::seeds::{Answers, WindowsRecord};
-use crate::records::{Outcome, Refused, VmRecord};
+use crate::records::vms::seeds::{Answers, Setup, WindowsRecord};
+use crate::records::{Feature, Outcome, Refused, State, VmRecord, VmReport};
 use crate::rules::vms::spec;
 use crate::transitions::Step;
 
+/// How long a guest runs with its answer file if no agent reports the end of the setup.
+const SETUP_MS_MAX: u64 = 86_400_000;
 /// The length of a NetBIOS name without its suffix.
 const COMPUTER_NAME_LEN_MAX: usize = 15;
 /// In UTF-16 code units: the most that Windows' sign-in screen accepts.
@@ -72,9 +76,89 @@ pub(crate) fn delete_answer_file(step: &mut Step<'_>, id: VmId) -> Result<Outcom
             "choose a VM that was deployed with Windows settings",
         ));
     };
-    windows.answers = None;
+    windows.has_stale_disc = step.state.has(Feature::AnswerFileExpiry);
+    (windows.answers, windows.setup) = (None, Setup::default());
     step.put_vm(vm);
     Ok(Outcome::object(id.0))
+}
+
+/// Applies a host's report about the setup. Returns `None` if it changes nothing.
+pub(super) fn observed(vm: &mut VmRecord, report: &VmReport) -> Option<()> {
+    let windows = vm.cloud_init.as_mut()?.windows.as_mut()?;
+    match report {
+        VmReport::WindowsNamed if windows.awaits_name() => windows.setup.is_named = true,
+        // The destination of a migration may have been launched with the file.
+        VmReport::AnswerFileRemoved if windows.has_stale_disc && vm.migrations.active.is_none() => {
+            windows.has_stale_disc = false;
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Whether a guest runs with its answer file, so that the steady time has to advance.
+pub(crate) fn needs_clock(state: &State) -> bool {
+    let is_offered = |vm: &VmRecord| vm.windows().is_some_and(|it| it.offered().is_some());
+    state.has(Feature::AnswerFileExpiry)
+        && (state.vms()).any(|vm| is_offered(vm) && vm.phase == VmPhase::Running)
+}
+
+/// Expires answer files: those of all VMs at a tick, otherwise those of the changed VMs.
+pub(crate) fn proceed(step: &mut Step<'_>, is_tick: bool) {
+    let state = &*step.state;
+    if !state.has(Feature::AnswerFileExpiry) {
+        return;
+    }
+    let changed = step.changes.iter().filter(|it| it.noun == Noun::Vm);
+    let changed = changed.filter_map(|it| state.vm(VmId(it.id)));
+    let due: Vec<VmRecord> = match is_tick {
+        true => state.vms().filter_map(|vm| advanced(state, vm)).collect(),
+        false => changed.filter_map(|vm| advanced(state, vm)).collect(),
+    };
+    for vm in due {
+        step.put_vm(vm);
+    }
+}
+
+/// The VM with the present progress of its setup, if that has changed. After the setup, the guest
+/// loses the file. The cluster keeps it while a revert could make Windows Setup run again.
+fn advanced(state: &State, vm: &VmRecord) -> Option<VmRecord> {
+    let old = vm.windows().filter(|it| it.answers.is_some())?;
+    let (mut new, snapshots) = (old.clone(), &vm.snapshots);
+    let setup = &mut new.setup;
+    if setup.reverts != snapshots.reverts {
+        let current = snapshots
+            .current
+            .as_ref()
+            .and_then(|it| snapshots.named(it));
+        let numbers = current.map(|it| it.number).zip(setup.last_snapshot);
+        if numbers.is_none_or(|(number, last)| number <= last) {
+            (*setup, new.has_stale_disc) = (Setup::default(), false);
+        }
+        setup.reverts = snapshots.reverts;
+    }
+    let is_settled = snapshots.work.is_none();
+    if setup.last_snapshot.is_none() {
+        let now = state.steady_time();
+        let since = setup.running_since.unwrap_or(now);
+        let ran_ms = setup.ran_ms.saturating_add(now.0.saturating_sub(since.0));
+        match vm.phase == VmPhase::Running && state.host(vm.host).is_some_and(|it| it.is_up()) {
+            true => setup.running_since = Some(since),
+            false => (setup.ran_ms, setup.running_since) = (ran_ms, None),
+        }
+        let reboots =
+            matches!(vm.phase, VmPhase::Starting | VmPhase::Stopped) && vm.on_disk.is_none();
+        if is_settled && (ran_ms >= SETUP_MS_MAX || (setup.is_named && reboots)) {
+            (setup.last_snapshot, new.has_stale_disc) = (Some(snapshots.last), true);
+        }
+    }
+    let is_unneeded = |last| snapshots.taken.iter().all(|it| it.number > last);
+    if is_settled && setup.last_snapshot.is_some_and(is_unneeded) {
+        (new.answers, new.setup) = (None, Setup::default());
+    }
+    let mut vm = (new != *old).then(|| vm.clone())?;
+    vm.cloud_init.as_mut()?.windows = Some(new);
+    Some(vm)
 }
 
 fn record(request: &WindowsCustomization, is_utc: bool) -> Result<WindowsRecord, Refused> {
@@ -102,6 +186,8 @@ fn record(request: &WindowsCustomization, is_utc: bool) -> Result<WindowsRecord,
             product_key: request.product_key.clone(),
             join: request.domain.clone(),
         }),
+        setup: Setup::default(),
+        has_stale_disc: false,
     })
 }
 

@@ -1,6 +1,8 @@
 //! Deployments with Windows settings.
 
 use api::units::Millis;
+use hostd_state::records::vms::snapshots::SnapshotAct;
+use hostd_state::{Report, VmReport};
 use serde_json::{Value, json};
 
 use super::*;
@@ -19,7 +21,7 @@ fn deploy_windows(world: &mut World, os: Os, settings: Value) -> Command {
     command
 }
 
-fn spec_of(command: &mut Command) -> &mut api::templates::TemplateDeploy {
+pub(super) fn spec_of(command: &mut Command) -> &mut api::templates::TemplateDeploy {
     match command {
         Command::Template {
             change: TemplateChange::Deploy { spec, .. },
@@ -162,4 +164,114 @@ fn deleting_the_answer_file_forgets_the_secrets_and_keeps_the_address() {
         Command::VmAnswerFileDelete { vm: WEB },
         "has no answer file",
     );
+}
+
+/// A stopped VM with an answer file.
+fn deployed(level: u32) -> (World, VmId) {
+    let mut world = capturing_at(Command::LevelRaise { level }, nic("lan"));
+    world.ok(captured());
+    let mut command = deploy_windows(&mut world, Os::WindowsServer, json!({}));
+    spec_of(&mut command).host = Some(by_name("alpha"));
+    world.ok(command);
+    let vm = world.state.vm_ref(&by_name("app-1")).unwrap();
+    let (vm, volume, report) = (vm.id, vm.disks[0].volume, Report::Ready);
+    world.ok(Command::VolumeObserved { volume, report });
+    (world, vm)
+}
+
+fn report(world: &mut World, vm: VmId, report: VmReport) {
+    world.ok(observed(vm, world.vm(vm).generation, report));
+}
+
+fn boot(world: &mut World, vm: VmId) {
+    let start = world.start(vm);
+    world.ok(start);
+    report(world, vm, VmReport::Running);
+}
+
+fn snapshot(world: &mut World, vm: VmId, act: SnapshotAct, text: &str) {
+    let task = world.task();
+    world.ok(Command::VmSnapshot {
+        vm,
+        task,
+        act,
+        name: name(text),
+        memory: false,
+        skip_freeze: false,
+    });
+    let (report, held) = (Report::Ready, false);
+    world.ok(Command::VmSnapshotObserved {
+        vm,
+        task,
+        report,
+        held,
+    });
+}
+
+/// Whether the answer file is on the guest's CD, and whether the cluster stores it.
+fn answer_file(world: &World, vm: VmId) -> (bool, bool) {
+    let windows = world.vm(vm).windows().unwrap();
+    (windows.offered().is_some(), windows.answers.is_some())
+}
+
+#[test]
+fn the_answer_file_is_deleted_at_the_first_reboot_with_the_new_name() {
+    let (mut world, vm) = deployed(8);
+    boot(&mut world, vm);
+    report(&mut world, vm, VmReport::Ended(VmExit::GuestReset));
+    report(&mut world, vm, VmReport::Running);
+    report(&mut world, vm, VmReport::WindowsNamed);
+    assert_eq!(answer_file(&world, vm), (true, true));
+    report(&mut world, vm, VmReport::Ended(VmExit::GuestReset));
+    assert_eq!(answer_file(&world, vm), (false, false));
+}
+
+#[test]
+fn the_answer_file_of_an_existing_vm_is_deleted_after_a_day_of_running() {
+    let (mut world, vm) = deployed(7);
+    boot(&mut world, vm);
+    world.pass(25 * 60);
+    world.ok(raise());
+    world.pass(23 * 60);
+    // Neither a jump of the date nor the time of a stopped VM counts.
+    world.at.0 += 7 * 86_400_000;
+    world.pass(1);
+    report(&mut world, vm, VmReport::Ended(VmExit::GuestPowerOff));
+    world.pass(2 * 60);
+    boot(&mut world, vm);
+    let revision = world.vm(vm).revision;
+    world.pass(50);
+    assert_eq!(
+        (answer_file(&world, vm), world.vm(vm).revision),
+        ((true, true), revision)
+    );
+    world.pass(20);
+    assert_eq!(answer_file(&world, vm), (false, false));
+
+    let is_stale = |world: &World| world.vm(vm).windows().unwrap().has_stale_disc;
+    assert!(is_stale(&world));
+    report(&mut world, vm, VmReport::AnswerFileRemoved);
+    assert!(!is_stale(&world));
+}
+
+#[test]
+fn a_snapshot_from_before_the_setup_gets_its_answer_file_back() {
+    let (mut world, vm) = deployed(8);
+    let set_up = |world: &mut World| {
+        boot(world, vm);
+        report(world, vm, VmReport::WindowsNamed);
+        report(world, vm, VmReport::Ended(VmExit::GuestPowerOff));
+        assert_eq!(answer_file(world, vm), (false, true));
+    };
+    snapshot(&mut world, vm, SnapshotAct::Take, "fresh");
+    set_up(&mut world);
+    snapshot(&mut world, vm, SnapshotAct::Revert, "fresh");
+    assert_eq!(answer_file(&world, vm), (true, true));
+
+    set_up(&mut world);
+    snapshot(&mut world, vm, SnapshotAct::Take, "later");
+    snapshot(&mut world, vm, SnapshotAct::Revert, "later");
+    assert_eq!(answer_file(&world, vm), (false, true));
+    snapshot(&mut world, vm, SnapshotAct::Delete, "fresh");
+    assert_eq!(answer_file(&world, vm), (false, false));
 }
