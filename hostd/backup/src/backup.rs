@@ -23,7 +23,7 @@ use crate::tree::{Chunks, Node, Tree};
 use crate::workers::{for_each_with, locked, unlocked};
 use crate::{
     BACKUP_BYTES_MAX, BackupStats, CHUNK_BYTES, Error, FILE_BYTES_MAX, FileInfo, Progress,
-    Repository, Result, SnapshotId, SnapshotInfo,
+    Repository, Result, SnapshotId, SnapshotInfo, Stream,
 };
 
 const METADATA_BYTES_MAX: usize = 64 << 10;
@@ -103,7 +103,21 @@ impl DiskSource for Vec<u8> {
 impl Repository {
     /// Writes a snapshot under a shared lock, waiting up to half an hour for a running prune.
     pub fn backup(&self, request: &BackupRequest<'_>, progress: &Progress) -> Result<SnapshotInfo> {
-        let files = Vec::from_iter(request.files.iter().map(|(name, data)| Disk {
+        self.backup_with_streams(request, &[], progress)
+    }
+
+    /// Like [`Self::backup`]. The streams are written after all disks.
+    pub fn backup_with_streams(
+        &self,
+        request: &BackupRequest<'_>,
+        streams: &[Stream<'_>],
+        progress: &Progress,
+    ) -> Result<SnapshotInfo> {
+        // A stream enters the tree as an empty file.
+        let empty = Vec::new();
+        let files = request.files.iter().map(|(name, data)| (name, data));
+        let files = files.chain(streams.iter().map(|it| (&it.name, &empty)));
+        let files = Vec::from_iter(files.map(|(name, data)| Disk {
             name: name.clone(),
             size: data.len() as u64,
             source: data,
@@ -141,18 +155,14 @@ impl Repository {
                 ..BackupStats::default()
             },
         };
-        let tree = writer.write_tree(&inputs, time);
+        let tree = writer.write_tree(&inputs, streams, time);
         if let Err(Error::Cancelled | Error::Source { .. }) = tree {
             // Lets the next attempt reuse what was uploaded. A prune removes it otherwise.
             writer.packer.flush().ok();
         }
-        let tree = tree?;
+        let (tree, files) = tree?;
         writer.stats.stored_bytes = writer.packer.flush()?;
 
-        let describe = |it: &&Disk<'_>| FileInfo {
-            name: it.name.clone(),
-            size: it.size,
-        };
         let file = SnapshotFile {
             time,
             tree,
@@ -162,7 +172,7 @@ impl Repository {
             limiquantix: Some(Extension {
                 chunk_bytes: CHUNK_BYTES,
                 metadata: request.metadata.clone(),
-                files: inputs.iter().map(describe).collect(),
+                files,
                 stats: writer.stats,
             }),
         };
@@ -249,7 +259,12 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn write_tree(&mut self, inputs: &[&Disk<'_>], time: Timestamp) -> Result<Id> {
+    fn write_tree(
+        &mut self,
+        inputs: &[&Disk<'_>],
+        streams: &[Stream<'_>],
+        time: Timestamp,
+    ) -> Result<(Id, Vec<FileInfo>)> {
         // All disks release what they need not keep before the first one is read.
         let plans = inputs.iter().map(|input| self.plan_disk(input));
         let plans: Vec<_> = plans.collect::<Result<_>>()?;
@@ -267,6 +282,14 @@ impl Writer<'_> {
             });
         }
         self.parent = None;
+        let mut files = Vec::new();
+        for node in &mut nodes {
+            if let Some(stream) = streams.iter().find(|it| it.name == node.name) {
+                (node.content, node.size) = self.write_stream(stream)?;
+            }
+            let (name, size) = (node.name.clone(), node.size);
+            files.push(FileInfo { name, size });
+        }
         if let Some(deltas) = &self.deltas {
             deltas.flush(&self.packer)?;
         }
@@ -276,7 +299,23 @@ impl Writer<'_> {
             let sealed = self.repository.cipher.seal(&compressed);
             self.packer.add(BlobKind::Tree, id, &sealed, length)?;
         }
-        Ok(id)
+        Ok((id, files))
+    }
+
+    fn write_stream(&mut self, stream: &Stream<'_>) -> Result<(Chunks, u64)> {
+        let mut encoder = Encoder::default();
+        stream.cut(&mut |chunk| {
+            self.progress.check()?;
+            let length = chunk.len() as u64;
+            self.stats.total_bytes += length;
+            self.stats.read_bytes += length;
+            if self.stats.total_bytes > BACKUP_BYTES_MAX {
+                return Err(Error::Invalid("a backup can have at most 16 TiB".into()));
+            }
+            self.progress.add_total(length);
+            self.progress.advance(length);
+            self.store(&mut encoder, chunk, None)
+        })
     }
 
     fn plan_disk(&mut self, disk: &Disk<'_>) -> Result<Plan> {

@@ -19,6 +19,7 @@ mod prune;
 mod restore;
 mod retention;
 mod server;
+mod stream;
 
 mod cache;
 mod crypto;
@@ -55,6 +56,7 @@ pub use self::retention::Retention;
 pub use self::server::{RepositoryServer, ServerLimits, Space};
 pub use self::snapshot::{BackupStats, FileInfo, Listing, SnapshotId, SnapshotInfo};
 pub use self::store::{AddressCheck, RemoteConfig, Retry, S3Config, Target};
+pub use self::stream::Stream;
 
 /// The unit of deduplication and of incremental reads.
 pub const CHUNK_BYTES: u64 = 1 << 20;

@@ -25,7 +25,7 @@ use crate::index::IndexFile;
 use crate::snapshot::system_time;
 use crate::store::{Kind, Part, incompatible};
 use crate::workers::locked;
-use crate::{Error, Progress, Repository, Result, Wait};
+use crate::{Error, Progress, Repository, Result, SnapshotId, Wait};
 
 /// The age at which restic, too, considers a lock stale.
 const STALE_AFTER: Duration = Duration::from_secs(30 * 60);
@@ -73,6 +73,9 @@ pub(crate) struct LockFile {
     pub(crate) pid_scope: Option<String>,
     #[serde(default)]
     pub(crate) role: Role,
+    /// A snapshot that the holder will open again, and the holder's owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) needs: Option<(SnapshotId, String)>,
 }
 
 /// Who holds a lock.
@@ -101,6 +104,22 @@ struct Holder {
 }
 
 impl Repository {
+    /// Announces in each lock that `owner` needs the snapshot, and not only its data.
+    pub fn needing(mut self, snapshot: SnapshotId, owner: String) -> Self {
+        self.needs = Some((snapshot, owner));
+        self
+    }
+
+    /// Whether a current lock of anyone but `owner` was taken through [`Self::needing`].
+    pub fn is_needed_by_other(&self, snapshot: SnapshotId, owner: &str) -> Result<bool> {
+        let matches = |lock: &LockFile| {
+            let needs = lock.needs.as_ref().filter(|_| !lock.looks_stale());
+            needs.is_some_and(|it| it.0 == snapshot && it.1 != owner)
+        };
+        // One listing can miss a lock whose file a refresh replaces.
+        Ok(!self.locks_where(&matches)?.is_empty() || !self.locks_where(&matches)?.is_empty())
+    }
+
     /// Removes the other site's locks, so that a prune can start. That site's running backups
     /// fail with [`Error::LockLost`].
     pub fn remove_remote_locks(&self) -> Result<()> {
@@ -343,6 +362,7 @@ fn write(repository: &Repository, exclusive: bool) -> Result<(Id, Instant)> {
         pid: process::id().cast_signed(),
         pid_scope: pid_scope(),
         role: repository.role,
+        needs: repository.needs.clone(),
     };
     Ok((repository.save(Kind::Lock, &file)?, began))
 }

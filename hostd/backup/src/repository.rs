@@ -37,6 +37,7 @@ pub struct Repository {
     pub(crate) role: Role,
     pub(crate) has_priority: bool,
     pub(crate) interrupts_prunes: bool,
+    pub(crate) needs: Option<(crate::SnapshotId, String)>,
     /// How many small requests an operation keeps in flight.
     pub(crate) requests_max: usize,
     pub(crate) cpus: Arc<Cpus>,
@@ -197,6 +198,7 @@ impl Repository {
             cache: None,
             has_priority: false,
             interrupts_prunes: false,
+            needs: None,
             id,
         }
     }

@@ -16,6 +16,7 @@ fn foreign_lock(repository: &Repository, exclusive: bool, age_minutes: i64) -> I
         pid: i32::MAX,
         pid_scope: None,
         role: Role::Ordinary,
+        needs: None,
     };
     repository.save(Kind::Lock, &file).unwrap()
 }
@@ -174,4 +175,18 @@ fn a_backup_whose_lock_lapsed_publishes_nothing() {
         Err(Error::LockLost)
     ));
     assert!(matches!(prune(&fixture.repository), Err(Error::LockLost)));
+}
+
+#[test]
+fn a_reader_announces_the_snapshot_that_it_needs_until_it_closes() {
+    let fixture = Fixture::new();
+    let repository = &fixture.repository;
+    let [read, other] = [1, 2].map(|seed| back_up(repository, &noise(seed, 100)).unwrap().id);
+    let needing = repository.clone().needing(read, "east".into());
+    let reader = needing.reader(read, &Progress::default()).unwrap();
+    let is_needed = |id, owner: &str| repository.is_needed_by_other(id, owner).unwrap();
+    assert!(is_needed(read, "west"));
+    assert!(!is_needed(read, "east") && !is_needed(other, "west"));
+    drop(reader);
+    assert!(!is_needed(read, "west"));
 }

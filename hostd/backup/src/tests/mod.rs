@@ -14,6 +14,7 @@ mod rustic;
 mod s3;
 mod s3_server;
 mod snapshots;
+mod streams;
 mod trees;
 
 use std::fs;
