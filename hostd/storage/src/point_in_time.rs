@@ -88,6 +88,8 @@ pub struct PointInTime {
     pub checkpoint: Checkpoint,
     /// Whether the guest agent had frozen the file systems.
     pub quiesced: bool,
+    /// Whether a guest agent that can freeze them was asked to, and failed.
+    pub freeze_failed: bool,
     /// All disks, in the VM's order.
     pub disks: Vec<FrozenDisk>,
     /// UEFI variables and TPM state.
@@ -114,6 +116,7 @@ impl PointInTime {
         Self {
             checkpoint,
             quiesced,
+            freeze_failed: false,
             disks: volumes.into_iter().enumerate().map(disk).collect(),
             firmware,
             reader,

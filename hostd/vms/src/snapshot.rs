@@ -45,6 +45,17 @@ pub struct Capture {
     pub freeze: bool,
 }
 
+/// The result of a request to freeze a guest's file systems.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freeze {
+    /// They were frozen throughout.
+    Held,
+    /// No agent answers, or it lacks that feature.
+    Absent,
+    /// The agent could not freeze them, or thawed them early.
+    Failed,
+}
+
 /// Has the process put the overlays on its disks, and returns whether the guest's file systems were
 /// frozen. With `user_froze`, an existing freeze is used and left in place.
 ///
@@ -83,7 +94,8 @@ pub(super) async fn take(
         }
     };
     let (asked, was_held) = if freeze {
-        while_frozen(vm, folder, user_froze, capture).await
+        let (asked, freeze) = while_frozen(vm, folder, user_froze, capture).await;
+        (asked, freeze == Freeze::Held)
     } else {
         let was_frozen = user_froze && is_frozen(folder).await;
         (capture.await, was_frozen && is_frozen(folder).await)
@@ -102,21 +114,21 @@ pub(super) async fn take(
     }
 }
 
-/// Freezes the guest's file systems, if it has an agent, runs `work` and thaws them. Also returns
-/// whether they were frozen throughout. With `user_froze`, an existing freeze is left in place.
+/// Freezes the guest's file systems, if it has an agent, runs `work` and thaws them. With
+/// `user_froze`, an existing freeze is left in place.
 pub(super) async fn while_frozen<T>(
     vm: VmId,
     folder: &VmFolder,
     user_froze: bool,
     work: impl Future<Output = T>,
-) -> (T, bool) {
+) -> (T, Freeze) {
     let held = match user_froze && is_frozen(folder).await {
         true => Held::ByUser,
         false => hold(vm, folder).await,
     };
     let result = work.await;
     let was_held = match held {
-        Held::No => false,
+        Held::No => return (result, Freeze::Absent),
         Held::ByUser => is_frozen(folder).await,
         Held::Yes(provider) => {
             let thawed = let_go(vm, folder, provider).await;
@@ -136,7 +148,14 @@ pub(super) async fn while_frozen<T>(
             false
         }
     };
-    (result, was_held)
+    (
+        result,
+        if was_held {
+            Freeze::Held
+        } else {
+            Freeze::Failed
+        },
+    )
 }
 
 /// Lets go of file systems that an earlier daemon may have left standing still, if there is an agent. One may be silent for a moment after the
@@ -219,6 +238,11 @@ async fn hold(vm: VmId, folder: &VmFolder) -> Held {
         Ok(Ok(count)) => {
             info!(%vm, count, "guest file systems frozen");
             return Held::Yes(provider);
+        }
+        // The Windows agent cannot freeze, and a guest can disable that in the others.
+        Ok(Err(AgentError::Refused { class, .. })) if class == "CommandNotFound" => {
+            info!(%vm, "the guest agent does not support freezing");
+            return Held::No;
         }
         Ok(Err(error)) => chain(&error),
         Err(_) => "timed out".to_owned(),
@@ -333,12 +357,35 @@ mod tests {
         };
         let work = async { is_open.set(has_agent[1]) };
         let quiesced = tokio::select! {
-            ((), quiesced) = while_frozen(vm, &folder, false, work) => quiesced,
+            ((), freeze) = while_frozen(vm, &folder, false, work) => freeze == Freeze::Held,
             _ = serve(own, " agent") => unreachable!(),
             _ = serve(tools, " tools") => unreachable!(),
         };
         let heard = heard.lock().unwrap().trim().to_owned();
         (quiesced, folder.may_be_frozen(), heard)
+    }
+
+    #[tokio::test]
+    async fn a_freeze_has_failed_only_if_the_agent_supports_it() {
+        for (class, expected) in [
+            ("GenericError", Freeze::Failed),
+            ("CommandNotFound", Freeze::Absent),
+        ] {
+            let (run, vm) = (tempfile::tempdir().unwrap(), VmId::mint());
+            let folder = VmFolder::of(run.path(), vm);
+            std::fs::create_dir(folder.path()).unwrap();
+            let port = UnixListener::bind(folder.agent()).unwrap();
+            let refuse = |_: &str| Some(format!("{}\n", json!({"error": {"class": class}})).into());
+            let serve = async {
+                while let Ok((client, _)) = port.accept().await {
+                    speak(client, b"", refuse).await;
+                }
+            };
+            tokio::select! {
+                ((), freeze) = while_frozen(vm, &folder, false, async {}) => assert_eq!(freeze, expected),
+                () = serve => unreachable!(),
+            }
+        }
     }
 
     #[tokio::test]

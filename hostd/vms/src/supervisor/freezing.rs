@@ -13,7 +13,7 @@ use super::{Entry, Supervisors};
 use crate::control::{ControlError, ask_with};
 use crate::launch::VmFolder;
 use crate::refusals::{outdated, shortened};
-use crate::snapshot::while_frozen;
+use crate::snapshot::{Freeze, while_frozen};
 use crate::{Phase, PointInTimeOrder, fault};
 
 /// The process waits for the guest's requests in flight.
@@ -34,14 +34,16 @@ impl Supervisors {
         let take = ask_with(&control, operation, &fds, ANSWER_WITHIN);
         let look = |test: fn(&Entry) -> bool| self.shared.vms().get(&vm).is_some_and(test);
         // The agent of a paused guest cannot answer.
-        let (taken, quiesced) = if order.quiesce && look(|it| it.phase == Phase::Running) {
+        let (taken, freeze) = if order.quiesce && look(|it| it.phase == Phase::Running) {
             self.shared.update(vm, |entry| entry.held = true);
             let result = while_frozen(vm, &folder, look(Entry::is_frozen_by_user), take).await;
             self.shared.update(vm, |entry| entry.held = false);
             result
         } else {
-            (take.await, false)
+            (take.await, Freeze::Absent)
         };
+        let (quiesced, failed) = (freeze == Freeze::Held, freeze == Freeze::Failed);
+        (self.shared).update(vm, |entry| entry.incidents.freeze_failed = failed);
         let retry = "wait for the VM's current operation, then try again";
         taken.map(|_| quiesced).map_err(|error| match error {
             ControlError::Refused(refusal) => outdated(&refusal)

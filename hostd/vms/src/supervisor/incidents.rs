@@ -30,6 +30,8 @@ pub struct Incidents {
     pub stopped_device: Option<String>,
     /// Whether the guest has failed to confirm the end of a freeze.
     pub may_be_frozen: bool,
+    /// Whether an agent that can freeze the guest failed to, for the last point in time.
+    pub freeze_failed: bool,
     /// A version of the guestinfo, and the keys in it that the guest has erased.
     pub erased: Option<(u64, Vec<String>)>,
 }
@@ -37,6 +39,7 @@ pub struct Incidents {
 #[derive(Debug, Default)]
 pub(super) struct IncidentLog {
     pub(super) crash: Option<String>,
+    pub(super) freeze_failed: bool,
     pub(super) erased: Option<(u64, Vec<String>)>,
     /// The description of the stopped devices, and when the last of them was reset.
     stopped: Option<(String, Option<Instant>)>,
@@ -59,6 +62,7 @@ impl IncidentLog {
             crash: self.crash.clone(),
             stopped_device: stopped.map(|it| it.0.clone()),
             may_be_frozen: false,
+            freeze_failed: self.freeze_failed,
             erased: self.erased.clone(),
         }
     }
