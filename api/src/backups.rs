@@ -269,6 +269,9 @@ pub struct VmBackup {
     pub snapshot: Option<String>,
     /// Disks, in guest order. Empty until the backup is complete.
     pub disks: Vec<VmBackupDisk>,
+    /// Names of the shared folders that the backup contains.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<Name>,
     /// Names of the networks of the NICs, in guest order.
     pub networks: Vec<String>,
     /// Names of the security groups of the NICs.
@@ -276,6 +279,9 @@ pub struct VmBackup {
     pub security_groups: Vec<Name>,
     /// Whether the guest agent froze the file systems.
     pub quiesced: bool,
+    /// Whether the guest agent failed to freeze them, so that the backup is only crash-consistent.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub freeze_failed: bool,
     /// Statistics. Absent for incomplete and imported backups.
     pub stats: Option<VmBackupStats>,
     /// Time of the last successful verification.

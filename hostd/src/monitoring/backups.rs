@@ -23,6 +23,8 @@ use super::thresholds::Thresholds;
 const OVERDUE_MS: u64 = 15 * 60_000;
 /// A backup of the configuration can have to wait for a prune.
 const CONFIGURATION_GRACE_MS: u64 = 3_600_000;
+/// How long before its deletion the last backup of a deleted VM raises an alert.
+const EXPIRY_NOTICE_MS: u64 = 7 * 86_400_000;
 
 pub(super) fn alerts(state: &State, limits: &Thresholds, now: Millis) -> Vec<Alert> {
     let overdue_ms = limits.warning("backup_missed") * 60_000;
@@ -52,7 +54,44 @@ pub(super) fn alerts(state: &State, limits: &Thresholds, now: Millis) -> Vec<Ale
             .and_then(|it| outdated(it, now)),
     );
     let all = all.chain(hindered_schedules(state, now));
+    let all = all.chain(failed_freezes(state)).chain(expiring(state));
     all.chain(failed_boot_tests(state)).collect()
+}
+
+/// One alert for each VM whose guest agent failed to freeze it for its last backup.
+fn failed_freezes(state: &State) -> impl Iterator<Item = Alert> {
+    let mut newest = BTreeMap::<_, &BackupRecord>::new();
+    let own = state.listed_backups();
+    for backup in own.filter(|it| it.completed_revision.is_some()) {
+        let known = newest.entry(backup.vm).or_insert(backup);
+        if known.completed_revision < backup.completed_revision {
+            *known = backup;
+        }
+    }
+    newest.into_values().filter_map(|backup| {
+        let contents = &backup.stored.as_ref()?.contents;
+        let vm = state.vm(backup.vm).filter(|_| contents.freeze_failed)?;
+        let message = format!(
+            "backup `{}` is only crash-consistent: the guest agent could not freeze VM `{}`",
+            backup.name, vm.name
+        );
+        let hint = "run `lqx vm freeze` to see the cause, or back up with `--no-quiesce`";
+        let alert = alert("backup_not_quiesced", Warning, message, hint);
+        Some(about(alert, Noun::Vm, vm.id.0, &vm.name))
+    })
+}
+
+fn expiring(state: &State) -> impl Iterator<Item = Alert> {
+    let due = (state.expiring_last_backups()).filter(|it| it.1 <= EXPIRY_NOTICE_MS);
+    due.map(|(backup, _)| {
+        let message = format!(
+            "an age limit will delete `{}`, the last backup of the deleted VM `{}`, within 7 days",
+            backup.name, backup.vm_name
+        );
+        let hint = "keep the backup with `lqx backup set --protected yes`, or delete it";
+        let alert = alert("backup_expiring", Warning, message, hint);
+        about(alert, Noun::Backup, backup.id.0, &backup.name)
+    })
 }
 
 /// The snapshot and power schedules that have stopped, or whose last run skipped something.

@@ -252,6 +252,7 @@ fn details(backup: &VmBackup, names: &Names) -> Details {
         details.joined(&format!("Disk {number}"), parts);
     }
     details
+        .each("Folder", &backup.folders)
         .joined("Networks", &backup.networks)
         .each("Transfer", transfer(backup))
         .each("Verified", backup.verified_at.map(time))
@@ -314,6 +315,9 @@ async fn create(client: &Client, options: Create, output: Output) -> Result<(), 
     let done = format!("backup {} created", accepted.object.name);
     let text = (options.wait.finish(client, accepted.task, &doing, done)).await?;
     let backup = client.vm_backup_get(accepted.object.id).await?;
+    if backup.freeze_failed {
+        note("warning: the guest agent could not freeze; the backup is only crash-consistent");
+    }
     match transfer(&backup) {
         Some(transfer) => output.object(&backup, format!("{text}: {transfer}")),
         None => output.object(&backup, text),

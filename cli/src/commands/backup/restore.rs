@@ -57,6 +57,9 @@ pub(crate) struct Restore {
     /// Restore without network adapters
     #[arg(long, conflicts_with = "maps")]
     no_network: bool,
+    /// Do not restore the shared folders
+    #[arg(long)]
+    no_folders: bool,
     /// Memory size [default: as in the backup]
     #[arg(long, value_name = "SIZE", value_parser = size::parse)]
     memory: Option<Mib>,
@@ -103,6 +106,7 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         instant: options.instant,
         settings: VmUpdate {
             nics: options.no_network.then(Vec::new),
+            folders: options.no_folders.then(Vec::new),
             memory: options.memory,
             cpu: options.cpu,
             nested_virtualization: options.nested_virtualization,

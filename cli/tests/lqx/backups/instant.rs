@@ -237,3 +237,31 @@ fn figures_backup_to_started_vm() {
         println!("{gib} GiB: started after {started:.2?}, first read after {read:.2?}");
     }
 }
+
+#[test]
+fn an_attached_disk_delays_no_backup_and_another_cluster_cannot_delete_its_source() {
+    let (lab, other) = (Lab::start(1), Lab::start(1));
+    let (_, backup) = backed_up_web(&lab);
+    let id = text(&lab.json(&format!("backup show {backup}"))["id"]).to_owned();
+    fs::create_dir_all(other.file(REPOSITORY).parent().unwrap()).unwrap();
+    std::os::unix::fs::symlink(lab.file(REPOSITORY), other.file(REPOSITORY)).unwrap();
+    add_target(&other, PASSPHRASE, 0);
+    let _never_repaired = damage_a_chunk(&lab);
+    lab.ok("vm create rescue --memory 64M --disk-size 8M --start");
+    lab.ok(&format!("backup attach {backup} --vm rescue"));
+    assert!(eventually(|| alerts(&lab) == ["backup_damaged"]));
+
+    let own = lab.json("backup create rescue");
+    assert_eq!(own["disks"].as_array().unwrap().len(), 1);
+    assert!(!is_copied(&lab, disk_of(&lab, "rescue", 1).1));
+    let name = text(&own["name"]);
+    lab.ok(&format!("backup restore {name} --name copy --start"));
+
+    let delete = format!("backup delete {id}");
+    other.prints(1, &delete, "another cluster restores it");
+    lab.ok("vm disk detach rescue web-disk0-backup");
+    let locks = lab.file(REPOSITORY).join("locks");
+    assert!(eventually(|| files_below(&locks).is_empty()));
+    other.ok("backup target rescan vault");
+    other.ok(&delete);
+}

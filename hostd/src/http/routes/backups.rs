@@ -245,9 +245,19 @@ fn restore_command(
     authorize_choices(call, backup, &request)?;
     super::time_zones::resolve_update(&mut request.restore.settings)?;
     // The state machine refuses a backup that has no contents.
-    let (disks, _) =
-        call.look(|state| Some(state.backup(backup)?.stored.as_ref()?.contents.disks.len()))?;
-    let volumes = (0..disks.unwrap_or(0)).map(|_| (VolumeId::mint(), TaskId::mint()));
+    let has_folders = request.restore.settings.folders.is_none();
+    let (count, _) = call.look(|state| {
+        let contents = &state.backup(backup)?.stored.as_ref()?.contents;
+        Some(
+            contents.disks.len()
+                + if has_folders {
+                    contents.folders.len()
+                } else {
+                    0
+                },
+        )
+    })?;
+    let volumes = (0..count.unwrap_or(0)).map(|_| (VolumeId::mint(), TaskId::mint()));
     Ok(command(BackupChange::Restore {
         backup,
         ids: RestoreIds {

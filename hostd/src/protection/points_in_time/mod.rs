@@ -45,7 +45,14 @@ pub struct Request {
 }
 
 /// [`Launcher::point_in_time`] of this host's launcher.
-type Take = dyn Fn(VmId, PointInTimeOrder) -> BoxFuture<'static, Result<bool, Fault>> + Send + Sync;
+type Take =
+    dyn Fn(VmId, PointInTimeOrder) -> BoxFuture<'static, Result<Taken, Fault>> + Send + Sync;
+
+/// See the fields of [`PointInTime`].
+struct Taken {
+    quiesced: bool,
+    freeze_failed: bool,
+}
 
 /// The points in time of one host.
 pub struct PointsInTime {
@@ -110,7 +117,12 @@ impl PointsInTime {
             converter,
             take: Box::new(move |vm, order| {
                 let launcher = launcher.clone();
-                Box::pin(async move { launcher.point_in_time(vm, order).await })
+                Box::pin(async move {
+                    Ok(Taken {
+                        quiesced: launcher.point_in_time(vm, order).await?,
+                        freeze_failed: launcher.incidents(vm).freeze_failed,
+                    })
+                })
             }),
             open: Arc::default(),
         }))
@@ -212,6 +224,7 @@ fn source(state: &State, host: HostId, id: VmId) -> Result<Source, ApiError> {
     if let Some(obstacle) = obstacle {
         return Err(busy(format!("VM `{}` {obstacle}", vm.name)));
     }
+    let vm = &*state.without_attached_backups(vm);
     state.has_complete_disks(vm)?;
     let mut volumes = Vec::new();
     for disk in &vm.disks {

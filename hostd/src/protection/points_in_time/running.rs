@@ -10,7 +10,7 @@ use hostd_sys::tasks::spawn_blocking;
 use vmm::disk::checkpoints::NewCheckpoint;
 use vmm::disk::point_in_time::{Client, PointInTimeConfig};
 
-use super::{PointsInTime, Slot, Source, busy, checkpoint_of, not_opened, task_failed};
+use super::{PointsInTime, Slot, Source, Taken, busy, checkpoint_of, not_opened, task_failed};
 use crate::storage::Volumes;
 use crate::storage::allocation::{AllocationScan, Check, union};
 use crate::storage::point_in_time::{Checkpoint, DiskReader, PointInTime};
@@ -40,7 +40,7 @@ impl PointsInTime {
     ) -> Result<PointInTime, ApiError> {
         let mut firmware = self.firmware(&source).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (client, quiesced) = self.begin(&source, &slot, &new, quiesce).await?;
+            let (client, taken) = self.begin(&source, &slot, &new, quiesce).await?;
             let before = std::mem::replace(&mut firmware, self.firmware(&source).await?);
             if before != firmware {
                 new.id = Checkpoint::mint().0.into_bytes();
@@ -66,9 +66,9 @@ impl PointsInTime {
                 _slot: slot,
             });
             let (checkpoint, volumes) = (checkpoint_of(&new), ids(&now).into_iter().zip(sizes));
-            return Ok(PointInTime::new(
-                checkpoint, quiesced, firmware, volumes, reader,
-            ));
+            let mut point = PointInTime::new(checkpoint, taken.quiesced, firmware, volumes, reader);
+            point.freeze_failed = taken.freeze_failed;
+            return Ok(point);
         }
         Err(busy(
             "the guest keeps changing its UEFI variables or TPM state",
@@ -81,7 +81,7 @@ impl PointsInTime {
         slot: &Slot,
         new: &NewCheckpoint,
         quiesce: bool,
-    ) -> Result<(Client, bool), ApiError> {
+    ) -> Result<(Client, Taken), ApiError> {
         let store = self.volumes.checkpoint_store().clone();
         let scratch = spawn_blocking(move || store.scratch()).await;
         let (scratch, free) = scratch.map_err(task_failed)?.map_err(not_opened)?;
@@ -97,12 +97,12 @@ impl PointsInTime {
             scratch,
             quiesce,
         };
-        let quiesced = (self.take)(source.vm, order).await.map_err(not_opened)?;
+        let taken = (self.take)(source.vm, order).await.map_err(not_opened)?;
         let disks = source.volumes.len();
         let client = spawn_blocking(move || Client::new(socket, disks)).await;
         let failed =
             |error: io::Error| ApiError::new(ErrorCode::NotReady, error.to_string(), "try again");
-        Ok((client.map_err(task_failed)?.map_err(failed)?, quiesced))
+        Ok((client.map_err(task_failed)?.map_err(failed)?, taken))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -9,17 +10,19 @@ use api::ErrorCode;
 use api::backups::VmBackupStats;
 use api::ids::{BackupId, BackupTargetId, TaskId, VmId, VolumeId};
 use api::units::Mib;
+use api::volumes::SIZE_MAX;
 use hostd_backup::{
-    BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId,
+    BackupRequest, Changes, Disk, DiskSource, Error, Progress, Repository, SnapshotId, Stream,
 };
 use hostd_state::Fault;
 use hostd_state::jobs::backups::{JobResult, Seeds};
-use hostd_state::records::backups::Stored;
+use hostd_state::records::backups::{Contents, Stored, StoredFolder};
 
 use super::manifest::{self, Manifest};
 use super::session::Session;
-use super::{Backups, RETRY, refusal, superseded};
+use super::{Backups, RETRY, folders, refusal, superseded};
 use crate::protection::points_in_time;
+use crate::storage::Volumes;
 use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, PointInTime};
 
 /// How long to wait for a VM that began another operation just as the job started.
@@ -78,7 +81,12 @@ impl Backups {
         let nearly_full = preparing.await? >= NEARLY_FULL_PERCENT;
         (self.note(request.task, request.target, session, Some(nearly_full))).await;
         let point = Arc::new(self.open_point(&request, parent.as_ref()).await?);
-        let (manifest, seeds) = self.describe(&request, &point).ok_or_else(superseded)?;
+        let (mut manifest, seeds) = self.describe(&request, &point).ok_or_else(superseded)?;
+        // A standby cannot have folders.
+        let folders = match is_site {
+            true => Vec::new(),
+            false => self.open_folders(&mut manifest.contents).await?,
+        };
         let contents = manifest.contents.clone();
         let manifest = manifest.into_stored();
         let (weak, firmware) = (Arc::downgrade(&point), point.firmware.clone());
@@ -89,6 +97,7 @@ impl Backups {
                 repository,
                 &manifest,
                 files,
+                &folders,
                 &weak,
                 parent.as_ref(),
                 progress,
@@ -127,14 +136,37 @@ impl Backups {
         }
     }
 
+    /// Mounts the VM's shared folders, adds them to `contents`, and returns their paths.
+    async fn open_folders(&self, contents: &mut Contents) -> Result<Vec<PathBuf>, Fault> {
+        let found = self.cluster.read(|state| {
+            let vm = state.vm(contents.vm)?;
+            Some((state.folders_to_back_up(vm), !vm.passthrough.is_empty()))
+        });
+        let (folders, has_passthrough) = found.ok_or_else(superseded)?;
+        let mut paths = Vec::new();
+        for (volume, folder) in folders.map_err(refusal)? {
+            let path = self.volumes.folder(volume).await?;
+            // A new file system of the same size can have less room than one that has grown.
+            let is_full = rustix::fs::statvfs(&path).is_ok_and(|it| it.f_bfree < it.f_blocks / 5);
+            let margin = if is_full { folder.size.0 / 4 } else { 0 };
+            let size = Mib(folder.size.0 + margin).min(SIZE_MAX);
+            contents.folders.push(StoredFolder { size, ..folder });
+            contents.had_passthrough = has_passthrough;
+            paths.push(path);
+        }
+        Ok(paths)
+    }
+
     /// `None` if the VM's disks have changed since the point in time was opened.
     fn describe(&self, request: &Request, point: &PointInTime) -> Option<(Manifest, Seeds)> {
-        let (notes, (mut contents, seeds)) = self.cluster.read(|state| {
+        let (notes, mut contents, seeds) = self.cluster.read(|state| {
             let notes = state.backup(request.backup)?.notes.clone();
-            Some((
-                notes,
-                state.backup_contents(state.vm(request.vm)?, self.cluster.now())?,
-            ))
+            let vm = state.without_attached_backups(state.vm(request.vm)?);
+            let (mut contents, seeds) = state.backup_contents(&vm, self.cluster.now())?;
+            // Only backups raise an alert, and recovery points may go to an older site.
+            contents.freeze_failed =
+                point.freeze_failed && state.site_of_target(request.target).is_none();
+            Some((notes, contents.for_level(state.level()), seeds))
         })?;
         contents.quiesced = point.quiesced;
         if contents.disks.len() != point.disks.len() {
@@ -182,6 +214,7 @@ fn write(
     repository: &Repository,
     manifest: &Manifest,
     files: Vec<(String, Vec<u8>)>,
+    roots: &[PathBuf],
     point: &Weak<PointInTime>,
     parent: Option<&Parent>,
     progress: &Progress,
@@ -211,7 +244,15 @@ fn write(
         disks,
         files,
     };
-    let snapshot = repository.backup(&request, progress)?;
+    let streams = roots.iter().zip(&contents.folders).enumerate();
+    let streams = Vec::from_iter(streams.map(|(index, (root, folder))| Stream {
+        name: manifest::folder_file(index),
+        write: Box::new(move |output| {
+            let named = |error| io::Error::other(format!("folder `{}`: {error}", folder.name));
+            folders::pack(root, folder.size.0 * MIB, output).map_err(named)
+        }),
+    }));
+    let snapshot = repository.backup_with_streams(&request, &streams, progress)?;
     let stats = VmBackupStats {
         incremental,
         read_bytes: snapshot.stats.read_bytes,

@@ -137,6 +137,7 @@ impl Backups {
 
     pub(super) async fn delete(
         &self,
+        target: BackupTargetId,
         backups: &[BackupId],
         session: &Session,
     ) -> Result<JobResult, Fault> {
@@ -145,6 +146,10 @@ impl Backups {
             let snapshot = self.snapshot_of(*id)?;
             let mark = self.cluster.read(|state| Some(state.backup(*id)?.mark));
             let deleting = session.run(move |repository, _| {
+                // Each cluster has its own ID for a target.
+                if repository.is_needed_by_other(snapshot, &target.to_string())? {
+                    return Ok(false);
+                }
                 if mark == Some(Mark::Releasing) {
                     repository.set_protected(snapshot, false)?;
                 } else if repository.is_protected(snapshot)? {

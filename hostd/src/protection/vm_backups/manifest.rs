@@ -78,6 +78,11 @@ pub(super) fn disk_file(index: usize) -> String {
     format!("disk{index}.raw")
 }
 
+/// The archive of the shared folder with this index.
+pub(super) fn folder_file(index: usize) -> String {
+    format!("folder{index}.tar")
+}
+
 pub(super) fn too_large(name: &str) -> hostd_backup::Error {
     hostd_backup::Error::Invalid(format!("{name} is larger than {SMALL_FILE_LEN_MAX} bytes"))
 }

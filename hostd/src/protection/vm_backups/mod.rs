@@ -10,6 +10,7 @@ mod limits;
 mod session;
 
 mod firmware;
+mod folders;
 mod manifest;
 
 mod configuration;
@@ -193,7 +194,7 @@ impl Backups {
             Work::Verify { backup, .. } => self.verify(*backup, &session).await,
             Work::Restore(plan) => self.restore(job.task, plan, session).await,
             Work::RestoreDisk(plan) => self.restore_disk(plan, &session).await,
-            Work::Delete { backups } => self.delete(backups, &session).await,
+            Work::Delete { backups } => self.delete(job.target, backups, &session).await,
             Work::Configuration => self.save_configuration(&session).await,
             Work::Prune if is_inbound => self.prune_inbound(job.target, &session).await,
             Work::Prune => maintenance::prune(&session).await,

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::manifest::{self, SMALL_FILE_LEN_MAX};
 use super::session::Session;
-use super::{Backups, RETRY, firmware, superseded};
+use super::{Backups, RETRY, firmware, folders, superseded};
 use crate::storage::driver::DriverError;
 use crate::storage::keyring::ClusterKey;
 use crate::storage::point_in_time::FirmwareState;
@@ -52,6 +52,10 @@ impl Backups {
             };
             disks.push((writer, size));
         }
+        let mut roots = Vec::new();
+        for folder in &plan.folders {
+            roots.push(self.volumes.folder(folder.volume).await?);
+        }
         let filling = session.run(move |repository, progress| {
             let reader = repository.reader(snapshot, progress)?;
             let seeds = read_seeds(&reader)?;
@@ -68,6 +72,10 @@ impl Backups {
                     None if reader.check_blocks(&name)? == size => {}
                     None => return Err(wrong_size(&name)),
                 }
+            }
+            for (index, root) in roots.iter().enumerate() {
+                let name = manifest::folder_file(index);
+                reader.read_stream(&name, |input| folders::unpack(input, root), progress)?;
             }
             Ok(JobReport::Restored { seeds, firmware })
         });

@@ -247,10 +247,13 @@ impl Backups {
     ) -> Result<BackupDisk, Fault> {
         let (session, cancel) = self.open_target_of(backup, Arc::default()).await?;
         let snapshot = self.snapshot_of(backup)?;
+        let target = self.cluster.read(|it| Some(it.backup(backup)?.target));
+        let owner = target.ok_or_else(superseded)?.to_string();
         let opening = session.run(move |repository, progress| {
+            let repository = repository.clone();
             let repository = match has_priority {
-                true => repository.clone().with_priority(),
-                false => repository.clone().interrupting_prunes(),
+                true => repository.with_priority(),
+                false => repository.interrupting_prunes().needing(snapshot, owner),
             };
             (repository.reader(snapshot, progress)?).into_blocks(&manifest::disk_file(disk))
         });

@@ -1,13 +1,17 @@
 //! How running backups and restores restrict VMs, quotas and evacuations.
 
+use std::borrow::Cow;
+
 use api::condition::Condition;
 use api::ids::VolumeId;
 use api::units::Millis;
+use api::vms::{Boot, BootDevice};
 use api::volumes::VolumePhase;
 
-use crate::records::backups::Job;
+use crate::records::backups::{Job, StoredFolder};
 use crate::records::{Fault, Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::conflicts::Operation;
+use crate::rules::folders;
 
 /// How long an evacuation waits for backups, from the start of maintenance mode.
 pub(crate) const WAIT_MINUTES: u64 = 30;
@@ -36,6 +40,53 @@ impl State {
             let old: u64 = old.filter(is_disposable).map(|it| it.size.0).sum();
             (project, old.min(new))
         })
+    }
+
+    /// The VM as a backup sees it. An attached disk of a backup is temporary and already stored.
+    pub fn without_attached_backups<'a>(&self, vm: &'a VmRecord) -> Cow<'a, VmRecord> {
+        let mut own = Cow::Borrowed(vm);
+        for (index, disk) in vm.disks.iter().enumerate().rev() {
+            let is_attached = disk.read_only && self.backups.attachments.contains_key(&disk.volume);
+            if !is_attached || !self.has(Feature::CompleteBackups) {
+                continue;
+            }
+            let own = own.to_mut();
+            own.disks.remove(index);
+            if let Boot::Firmware { order, .. } = &mut own.boot {
+                order.retain(|it| !matches!(it, BootDevice::Disk(at) if usize::from(*at) == index));
+                for device in order {
+                    if let BootDevice::Disk(at) = device {
+                        *at -= u8::from(usize::from(*at) > index);
+                    }
+                }
+            }
+        }
+        own
+    }
+
+    /// The shared folders that a backup of the VM stores, with their volumes.
+    ///
+    /// # Errors
+    /// One of them is not ready.
+    pub fn folders_to_back_up(
+        &self,
+        vm: &VmRecord,
+    ) -> Result<Vec<(VolumeId, StoredFolder)>, Refused> {
+        if !self.has(Feature::CompleteBackups) {
+            return Ok(Vec::new());
+        }
+        folders::are_ready(self, vm)?;
+        let all = vm.folders.iter().filter_map(|folder| {
+            let volume = self.volume(folder.volume)?;
+            let stored = StoredFolder {
+                name: volume.name.clone(),
+                size: volume.wanted_size(),
+                tag: folder.tag.clone(),
+                read_only: folder.read_only,
+            };
+            Some((volume.id, stored))
+        });
+        Ok(all.collect())
     }
 
     /// Like [`Self::has_complete_disks`], but ignores attached disks of backups.

@@ -63,6 +63,20 @@ pub(crate) fn requeue(step: &mut Step<'_>, vm: VmId) {
     }
 }
 
+/// The last backup of a deleted VM ages from the deletion, or an age limit could remove it at once.
+pub(crate) fn vm_removed(step: &mut Step<'_>, vm: VmId) {
+    let own = (step.state.backups()).filter(|it| it.vm == vm && it.is_intact());
+    let newest = own
+        .max_by_key(|it| it.order())
+        .filter(|it| it.schedule.is_some());
+    if let Some(id) = newest.map(|it| it.id)
+        && step.state.has(Feature::CompleteBackups)
+    {
+        let now = step.state.steady_time();
+        change(step, id, |backup| backup.ages_from = Some(now));
+    }
+}
+
 /// Records that an object has moved to another project.
 pub(crate) fn project_changed(step: &mut Step<'_>, object: ObjectId, project: ProjectId) {
     if step.state.has(Feature::BackupInventory)

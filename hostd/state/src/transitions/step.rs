@@ -154,6 +154,7 @@ impl Step<'_> {
         self.state.intents.forget(id.0);
         self.forget_key_of(KeyOwner::Vm(id));
         vms::order::vm_left(self, id);
+        super::backups::vm_removed(self, id);
         volumes::on_demand::owner_removed(self, &old);
     }
 

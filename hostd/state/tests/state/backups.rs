@@ -2,6 +2,7 @@
 
 mod backlog;
 mod clock;
+mod complete;
 mod evacuation;
 mod instant;
 mod lifetime;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use api::ids::{BackupId, BackupTargetId, HostId, TaskId};
+use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId};
 
 use super::jobs;
 use crate::records::backups::{BackupRecord, Job, Work};
@@ -19,6 +19,21 @@ impl State {
     /// The targets that have backups beyond an age limit.
     pub fn targets_with_aged_backups(&self) -> Vec<BackupTargetId> {
         expired(self).into_keys().collect()
+    }
+
+    /// For each deleted VM whose backups will all reach an age limit, the last one to do so and the
+    /// milliseconds until then.
+    pub fn expiring_last_backups(&self) -> impl Iterator<Item = (&BackupRecord, u64)> {
+        let mut last = BTreeMap::<VmId, (&BackupRecord, u64)>::new();
+        for backup in (self.backups()).filter(|it| it.is_intact() && self.vm(it.vm).is_none()) {
+            let limit = limit_and_age_ms(self, backup).filter(|_| !backup.is_protected());
+            let left_ms = limit.map_or(u64::MAX, |(limit, age)| limit.saturating_sub(age));
+            let known = last.entry(backup.vm).or_insert((backup, left_ms));
+            if (known.1, known.0.order()) < (left_ms, backup.order()) {
+                *known = (backup, left_ms);
+            }
+        }
+        last.into_values().filter(|it| it.1 < u64::MAX)
     }
 }
 
@@ -50,15 +65,8 @@ fn expired(state: &State) -> BTreeMap<BackupTargetId, Vec<BackupId>> {
         *order = backup.order().max(*order);
     }
     for backup in state.backups() {
-        let schedule = backup.schedule.and_then(|id| state.backup_schedule(id));
-        let days = schedule
-            .filter(|it| !it.spec.paused)
-            .and_then(|it| it.max_age_days);
-        let age_ms = backup
-            .ages_from
-            .map_or(0, |it| state.steady_time().0.saturating_sub(it.0));
         let is_superseded = newest.get(&series(backup)) > Some(&backup.order());
-        if days.is_some_and(|days| age_ms > u64::from(days) * DAY_MS)
+        if limit_and_age_ms(state, backup).is_some_and(|(limit, age)| age > limit)
             && (is_superseded || state.vm(backup.vm).is_none())
             && (backup.is_intact() || backup.is_partly_deleted())
             && !backup.is_protected()
@@ -69,4 +77,11 @@ fn expired(state: &State) -> BTreeMap<BackupTargetId, Vec<BackupId>> {
         }
     }
     expired
+}
+
+fn limit_and_age_ms(state: &State, backup: &BackupRecord) -> Option<(u64, u64)> {
+    let schedule = state.backup_schedule(backup.schedule?)?;
+    let days = schedule.max_age_days.filter(|_| !schedule.spec.paused)?;
+    let age_ms = state.steady_time().0.saturating_sub(backup.ages_from?.0);
+    Some((u64::from(days) * DAY_MS, age_ms))
 }

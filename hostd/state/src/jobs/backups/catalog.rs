@@ -66,9 +66,13 @@ impl State {
             task: job.map(|job| job.task),
             snapshot: stored.map(|it| it.snapshot.clone()),
             disks: contents.map(|it| it.disks.clone()).unwrap_or_default(),
+            folders: (contents.iter().flat_map(|it| &it.folders))
+                .map(|it| it.name.clone())
+                .collect(),
             networks: nics.map(|nic| nic.network.to_string()).collect(),
             security_groups: contents.map(Contents::security_groups).unwrap_or_default(),
             quiesced: contents.is_some_and(|it| it.quiesced),
+            freeze_failed: contents.is_some_and(|it| it.freeze_failed),
             stats: stored.and_then(|it| it.stats),
             verified_at: backup.verified_at,
             boot_test: backup.boot_test.clone(),
@@ -127,7 +131,7 @@ pub(crate) fn create(
     if state.backups.catalog.len() >= BACKUPS_MAX {
         return Err(catalog_full());
     }
-    state.permits(Operation::BackUp, vm)?;
+    state.permits(Operation::BackUp, &*state.without_attached_backups(vm))?;
     // Each schedule keeps its own backups, so it waits for a backup that is not its own.
     let waits = schedule.is_some() && state.has(Feature::OverlappingSchedules);
     let is_duplicate = |job: &Job| match job.work {

@@ -3,6 +3,7 @@
 //! These types are part of the repository's format: fields may be added, but not changed.
 
 use api::backups::VmBackupDisk;
+use api::folders::{FOLDERS_MAX, TAG_LEN_MAX};
 use api::units::{Mib, Millis};
 use api::users::Secret;
 use api::vms::{DEVICES_MAX, DISKS_MAX};
@@ -40,6 +41,9 @@ impl Contents {
             && self.disks.len() <= DISKS_MAX
             && self.config.nics.len() <= DEVICES_MAX
             && (self.disks.iter()).all(|disk| (Mib(1)..=SIZE_MAX).contains(&disk.size))
+            && self.folders.len() <= FOLDERS_MAX
+            && (self.folders.iter())
+                .all(|it| (Mib(1)..=SIZE_MAX).contains(&it.size) && it.tag.len() <= TAG_LEN_MAX)
             && self.assignments().len() <= DEVICES_MAX
             && self.instance_id.iter().all(|id| is_instance_id(id))
             && self.nic_names.is_well_formed()
@@ -76,6 +80,9 @@ impl State {
             instance_id: vm.cloud_init_status().map(|it| it.instance_id),
             nic_names: vm.nic_names(),
             had_host_devices: !vm.passthrough.is_empty() || !vm.folders.is_empty(),
+            had_passthrough: false,
+            folders: Vec::new(),
+            freeze_failed: false,
             references: Some(Box::new(references)),
         };
         let substituted =

@@ -149,6 +149,7 @@ impl State {
 
     /// Fails while an operation is in progress that keeps a backup from reading the VM's disks.
     fn check_settled(&self, vm: &VmRecord) -> Result<(), Refused> {
+        let vm = &*self.without_attached_backups(vm);
         if self.has(Feature::BackupBacklog) {
             // A restore in place may have overtaken the backup.
             if self.is_restoring(vm.id) {

@@ -65,7 +65,8 @@ pub enum JobResult {
     },
     /// The result of a backup.
     BackedUp(Box<Stored>),
-    /// A deletion has removed all backups but these, which have protection marks.
+    /// A deletion has removed all backups but these, which have protection marks or are being
+    /// restored by another cluster.
     Spared(Vec<BackupId>),
     /// The snapshots that a backup of the configuration has left, oldest first.
     ConfigurationSaved(Vec<String>),
@@ -172,8 +173,17 @@ fn succeed(
                 backups.contains(&it.id) && !spared.contains(&it.id)
             });
             if spared == backups {
-                let cause = "the backup is protected in its repository";
-                let refusal = fault("in_use", cause, "remove the protection first");
+                let (cause, next) = match step.state.has(Feature::CompleteBackups) {
+                    true => (
+                        "the backup is protected in its repository, or another cluster restores it",
+                        "remove the protection first, or wait for that restore",
+                    ),
+                    false => (
+                        "the backup is protected in its repository",
+                        "remove the protection first",
+                    ),
+                };
+                let refusal = fault("in_use", cause, next);
                 step.state.backups.jobs.remove(&job.task);
                 step.task_failed(job.task, refusal.error());
                 return Ok(());

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use api::backup_schedules::{
     BACKUP_SCHEDULES_MAX, BOOT_TEST_SECONDS_MAX, BackupSchedule, BackupScheduleSpec, BackupScope,
 };
+use api::condition::Condition;
 use api::ids::{BackupId, BackupScheduleId, TaskId};
 use api::names::Ref;
 use api::units::Millis;
@@ -63,6 +64,18 @@ impl State {
             .filter(|it| self.schedule_selects(&selection(&it.spec, &it.scope), vm))
     }
 
+    /// Why a backup of the schedule's last run has failed or is damaged.
+    fn last_run_failure(&self, schedule: &ScheduleRecord) -> Option<Condition> {
+        let began = schedule.last_run_at?;
+        let own = (self.backups()).filter(|it| it.schedule == Some(schedule.id));
+        let mut recent = own.filter(|it| it.created_at >= began && !it.is_partly_deleted());
+        recent.find_map(|backup| {
+            let (vm, mut problem) = (&backup.vm_name, backup.condition.clone()?);
+            problem.cause = format!("the last run has no backup of `{vm}`: {}", problem.cause);
+            Some(problem)
+        })
+    }
+
     /// A backup schedule as the API shows it.
     pub fn backup_schedule_view(&self, schedule: &ScheduleRecord) -> BackupSchedule {
         let mut spec = schedule.spec.clone();
@@ -75,7 +88,7 @@ impl State {
             max_age_days: schedule.max_age_days,
             selected_vms: (self.scheduled_vms(schedule).iter().map(|vm| vm.id)).collect(),
             waiting_vms: schedule.waiting.iter().map(|it| it.0).collect(),
-            condition: schedule.condition.clone(),
+            condition: (schedule.condition.clone()).or_else(|| self.last_run_failure(schedule)),
             last_run_at: schedule.last_run_at,
             next_run_at: schedule.next_run_at,
             created_at: schedule.created_at,

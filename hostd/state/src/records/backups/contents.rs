@@ -7,7 +7,7 @@ use api::backups::VmBackupDisk;
 use api::ids::{ProjectId, VmId, VolumeId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
-use api::units::Millis;
+use api::units::{Mib, Millis};
 use api::vms::VmCreate;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -42,9 +42,18 @@ pub struct Contents {
     /// The names of the NICs under that instance ID.
     #[serde(default, skip_serializing_if = "NicNames::is_empty")]
     pub nic_names: NicNames,
-    /// Whether the VM had PCI devices or shared folders, which a backup omits.
+    /// Whether the VM had PCI devices or shared folders. Version 0.6.0 restores neither.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_host_devices: bool,
+    /// Whether the VM had PCI devices. Set only together with `folders`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_passthrough: bool,
+    /// The shared folders. Absent in recovery points, and below level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<StoredFolder>,
+    /// Whether a guest agent that can freeze file systems was asked to, and failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub freeze_failed: bool,
     /// Absent in backups from before version 0.5.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub references: Option<Box<References>>,
@@ -60,6 +69,10 @@ impl Contents {
         }
         if level < Feature::NicNames.level() {
             self.nic_names = NicNames::default();
+        }
+        if level < Feature::CompleteBackups.level() {
+            self.folders.clear();
+            (self.had_passthrough, self.freeze_failed) = (false, false);
         }
         self.config = self
             .config
@@ -110,6 +123,20 @@ impl Contents {
         }
         names
     }
+}
+
+/// A shared folder in a backup. Part of the repository's format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub struct StoredFolder {
+    /// The name of the volume.
+    pub name: Name,
+    /// The size of the volume that a restore creates.
+    pub size: Mib,
+    /// The mount tag.
+    pub tag: String,
+    /// Whether the VM could only read the folder.
+    pub read_only: bool,
 }
 
 /// The identities behind the names in a backup. Part of the repository's format.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::folders::Folder;
 use api::ids::{BackupId, BackupTargetId, HostId, TaskId, VmId, VolumeId};
 use api::tasks::TaskKind;
 use api::units::Millis;
@@ -158,8 +159,12 @@ pub struct Restore {
     pub backup: BackupId,
     /// The VM that receives the disks.
     pub vm: VmId,
-    /// The new volume of each disk. The volumes that a standby keeps are not listed.
+    /// The new volume of each disk, and then of each folder. Those that a standby keeps are not
+    /// listed.
     pub volumes: Vec<VolumeId>,
+    /// The backup's shared folders, with their new volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<Folder>,
     /// Set by the commit: what the VM's host still has to write.
     pub firmware: Option<PackedFirmware>,
     /// The job does not fill the volumes, which are copied on demand after the commit.

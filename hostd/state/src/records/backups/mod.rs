@@ -20,7 +20,7 @@ use api::units::{Mib, Millis};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use self::contents::{Contents, DiskOrigin, Reference, References};
+pub use self::contents::{Contents, DiskOrigin, Reference, References, StoredFolder};
 use self::jobs::{Attachment, BootTest};
 pub use self::jobs::{DiskRestore, Job, PackedFirmware, Restore, Work};
 pub use self::schedules::{ConfigurationSchedule, ScheduleRecord};
@@ -122,6 +122,12 @@ impl BackupRecord {
     /// Complete, and not known to be damaged.
     pub fn is_intact(&self) -> bool {
         self.stored.is_some() && self.condition.is_none()
+    }
+
+    /// Whether the backup holds the shared folder with this mount tag.
+    pub fn contains_folder(&self, tag: &str) -> bool {
+        let mut folders = self.stored.iter().flat_map(|it| &it.contents.folders);
+        folders.any(|it| it.tag == tag)
     }
 
     /// Sorts a cluster's own backups from the oldest to the newest.

@@ -242,6 +242,23 @@ fn an_attached_disk_can_be_detached_during_its_copy_and_is_then_deleted() {
 }
 
 #[test]
+fn a_vm_is_backed_up_without_its_attached_backup_disk() {
+    let (mut world, _) = attached();
+    queue(&mut world, "web");
+    assert_eq!(start(&mut world).backs_up(), Some(WEB));
+    let mut vm = world.vm(WEB).clone();
+    vm.disks.reverse();
+    let boot = |order: &[u8]| Boot::Firmware {
+        order: order.iter().map(|it| BootDevice::Disk(*it)).collect(),
+        secure_boot: false,
+    };
+    vm.boot = boot(&[0, 1]);
+    let own = world.state.without_attached_backups(&vm);
+    assert_eq!(Vec::from_iter(own.disks.iter().map(|it| it.volume)), [DATA]);
+    assert_eq!(own.boot, boot(&[0]));
+}
+
+#[test]
 fn deleting_a_vm_deletes_its_attached_backup_disk_and_keeps_its_own() {
     let (mut world, _) = attached();
     let command = world.vm_delete(WEB);

@@ -52,6 +52,7 @@ fn an_age_limit_ignores_the_date_and_ends_the_backups_of_a_deleted_vm() {
 
     assert_eq!(expire(&mut world), [kept, newest]);
     delete_web(&mut world);
+    world.pass(25 * 60);
     assert_eq!(expire(&mut world), [kept]);
 }
 

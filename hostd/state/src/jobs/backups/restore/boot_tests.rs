@@ -118,6 +118,7 @@ fn restore(
         ..VmRestore::default()
     };
     request.settings.nics = Some(Vec::new());
+    request.settings.folders = Some(Vec::new());
     request.settings.notes = Some(format!(
         "Boot test of backup {}. This VM is deleted when the test ends.",
         backup.name

@@ -14,6 +14,7 @@
 pub(crate) mod attachments;
 pub(crate) mod boot_tests;
 pub(crate) mod disks;
+mod folders;
 pub(crate) mod in_use;
 mod lineage;
 pub(crate) mod registration;
@@ -55,7 +56,7 @@ pub struct RestoreIds {
     pub task: TaskId,
     /// The ID of a new VM.
     pub vm: VmId,
-    /// A volume and its task for each disk.
+    /// A volume and its task for each disk, and then for each shared folder that is restored.
     pub volumes: Vec<(VolumeId, TaskId)>,
     /// A random unicast MAC address for each NIC.
     pub macs: Vec<String>,
@@ -75,12 +76,15 @@ pub(super) fn request(
         let message = "specify either `security_groups` or `settings.nics`";
         return Err(Refused::invalid(message, "change the request"));
     }
+    if request.settings.folders.is_some() {
+        contents.folders.clear();
+    }
     contents.config = references::resolve(state, project, &contents, &request.networks, groups)?;
     let original = state.vm(contents.vm).filter(|_| request.in_place);
     if let Some(vm) = original {
         Source::Backup.keep_nic_settings(&mut contents.config, vm);
-        if state.has(Feature::KeptFirewalls) && groups.is_empty() {
-            settings::keep_security(&mut contents.config, vm);
+        if state.has(Feature::KeptFirewalls) {
+            settings::keep_security(state, &mut contents.config, vm, &stored.contents, groups);
         }
     }
     let mut config = settings::for_request(state, &contents, &backup.renamed_networks, request)?;
@@ -151,7 +155,11 @@ fn begin(
         for (disk, volume) in config.disks.iter_mut().zip(&volumes) {
             disk.volume = Ref::Id(volume.0);
         }
-        let planned = adopt(step, &vm, &config, Source::Backup, &ids.macs)?;
+        let folder_ids = &ids.volumes[contents.disks.len()..];
+        let folders = folders::create(step, &vm, &contents.folders, folder_ids)?;
+        let mut equipped = vm.clone();
+        (equipped.folders).extend(folders.iter().filter(|_| !request.in_place).cloned());
+        let planned = adopt(step, &equipped, &config, Source::Backup, &ids.macs)?;
         step.restrictions
             .check_vm(step.state, Some(&vm), &planned)?;
         let keeps_identity = request.in_place || request.keep_identity;
@@ -161,6 +169,7 @@ fn begin(
             backup: id,
             vm: vm.id,
             volumes,
+            folders,
             firmware: None,
             is_instant: request.instant,
             is_standby: false,
@@ -228,7 +237,8 @@ fn create_vm(
         for pool in pools.filter_map(|pool| state.pool(pool?)) {
             pool.ready_on(state, host.id)?;
         }
-        state.check_space(host.id, needs.iter().copied())?;
+        let folders = (contents.folders.iter()).map(|it| (None, Need::volume(it.size)));
+        state.check_space(host.id, needs.iter().copied().chain(folders))?;
         let vm = spec::record(step, ids.vm, host, &diskless, &ids.macs)?;
         let wishes = state.wishes_against(&vm, host)?;
         Ok((Burden::of_vm(&vm, wishes, 0), vm))
@@ -266,7 +276,7 @@ fn create_volumes(
     ids: &RestoreIds,
     are_same_disks: bool,
 ) -> Result<Vec<VolumeId>, Refused> {
-    if ids.volumes.len() != contents.disks.len() {
+    if ids.volumes.len() != contents.disks.len() + contents.folders.len() {
         return Err(Refused::wrong_phase(
             "the backup changed during the request",
             "retry the request",
@@ -359,11 +369,12 @@ pub(super) fn commit(
     };
     // The job's own reservations must not refuse the change.
     step.state.backups.jobs.remove(&job.task);
-    let vm = life::get(step, plan.vm)?;
+    let mut vm = life::get(step, plan.vm)?;
     match plan.is_standby {
         true => step.state.permits(Operation::Update, &vm)?,
         false => step.state.permits(Operation::RestoreInPlace, &vm)?,
     }
+    folders::commit(step, plan, &mut vm)?;
     let mut config = plan.config.clone();
     config.ovf_environment = config.ovf_environment.or(seeds.ovf_environment.clone());
     if let Some(cloud_init) = &mut config.cloud_init {

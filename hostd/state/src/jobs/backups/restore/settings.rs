@@ -1,10 +1,13 @@
 //! Turns the untrusted settings in a backup into those of a VM in this cluster.
 
+use std::collections::BTreeMap;
+
 use api::backups::VmRestore;
 use api::ids::{NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::vms::{VmCreate, VmPhase, VmSetting};
 
+use crate::jobs::backups::references::lookup;
 use crate::records::access::Restrictions;
 use crate::records::backups::Contents;
 use crate::records::vms::pending::fields;
@@ -19,7 +22,7 @@ pub(super) fn for_request(
     renamed: &[(Name, NetworkId)],
     request: &VmRestore,
 ) -> Result<VmCreate, Refused> {
-    check_request(request)?;
+    check_request(state, request)?;
     let mut config = contents.config.clone();
     // A forged backup must not reach devices, volumes or other VMs of this cluster.
     config.host = None;
@@ -65,21 +68,45 @@ pub(super) fn has_original(state: &State, contents: &Contents) -> bool {
 
 /// Gives the NICs of a restore in place the security groups and anti-spoofing that they have now. A
 /// NIC that has since been replaced gets those of the NIC at its position. The declared addresses
-/// belong to the restored guest.
-pub(super) fn keep_security(config: &mut VmCreate, vm: &VmRecord) {
-    for (index, nic) in config.nics.iter_mut().enumerate() {
+/// belong to the restored guest. `mapping` replaces only the groups that it names, on the NICs that
+/// have them in `backup`.
+pub(super) fn keep_security(
+    state: &State,
+    config: &mut VmCreate,
+    vm: &VmRecord,
+    backup: &Contents,
+    mapping: &BTreeMap<String, Ref>,
+) {
+    let id = |group: &Ref| Some(state.security_groups().find(group)?.id);
+    for (index, (nic, stored)) in config.nics.iter_mut().zip(&backup.config.nics).enumerate() {
         let own = vm.nics.iter().find(|it| Some(&it.mac) == nic.mac.as_ref());
         if let Some(now) = own.or(vm.nics.get(index)).map(|it| it.security.to_spec()) {
             let restored = nic.security.get_or_insert_default();
             (restored.anti_spoofing, restored.groups) = (now.anti_spoofing, now.groups);
+            let sources = stored.security.iter().flat_map(|it| &it.groups);
+            let pairs = Vec::from_iter(sources.filter_map(|source| match source {
+                Ref::Name(name) => Some((source, lookup(mapping, name)?)),
+                Ref::Id(_) => None,
+            }));
+            let is_same = |a: &Ref, b: &Ref| id(a).is_some() && id(a) == id(b);
+            (restored.groups).retain(|group| !pairs.iter().any(|it| is_same(it.0, group)));
+            for (_, target) in pairs {
+                if !restored.groups.iter().any(|group| is_same(group, target)) {
+                    restored.groups.push(target.clone());
+                }
+            }
         }
     }
 }
 
-fn check_request(request: &VmRestore) -> Result<(), Refused> {
+fn check_request(state: &State, request: &VmRestore) -> Result<(), Refused> {
     const HARDWARE: &str = "memory vcpus cpu nested_virtualization boot nics cdroms";
     let settings = &request.settings;
-    let is_hardware = |name: &String| HARDWARE.split(' ').any(|it| it == name);
+    let omits_folders =
+        state.has(Feature::CompleteBackups) && settings.folders.as_ref().is_some_and(Vec::is_empty);
+    let is_hardware = |name: &String| {
+        HARDWARE.split(' ').any(|it| it == name) || (name == "folders" && omits_folders)
+    };
     let has_only_hardware = settings.revision.is_none() && fields(settings).keys().all(is_hardware);
     let problem = match (request.in_place, &request.name) {
         (true, Some(_)) | (false, None) => "specify either `name` or `in_place`",

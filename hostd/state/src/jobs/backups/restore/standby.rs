@@ -82,6 +82,7 @@ pub(crate) fn request(
         backup: point,
         vm: vm.id,
         volumes: created,
+        folders: Vec::new(),
         firmware: None,
         is_instant: true,
         is_standby: true,

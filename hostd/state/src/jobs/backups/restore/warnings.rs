@@ -5,7 +5,7 @@ use api::ids::{ProjectId, TaskId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 
-use super::settings;
+use super::{folders, settings};
 use crate::jobs::backups::references;
 use crate::records::access::Restrictions;
 use crate::records::backups::{Contents, Restore};
@@ -13,7 +13,8 @@ use crate::records::{State, VmRecord};
 use crate::transitions::networks::addresses;
 
 const DISCONNECTED: &str = "the unmapped NICs are disconnected, because the original VM exists";
-const HOST_DEVICES: &str = "PCI devices and shared folders are not part of a backup";
+const HOST_DEVICES: &str = "PCI devices and shared folders are not part of this backup";
+const PCI_DEVICES: &str = "PCI devices are not part of a backup";
 
 impl State {
     /// The parts of a backed-up VM that no restore brings back.
@@ -22,7 +23,9 @@ impl State {
         let config = references::resolve(self, project, contents, &none, &none);
         let config = config.as_ref().unwrap_or(&contents.config);
         let mut warnings = references::missing_discs(self, project, config);
-        warnings.extend(contents.had_host_devices.then(|| HOST_DEVICES.to_owned()));
+        let omits_both = contents.had_host_devices && contents.folders.is_empty();
+        warnings.extend(omits_both.then(|| HOST_DEVICES.to_owned()));
+        warnings.extend(contents.had_passthrough.then(|| PCI_DEVICES.to_owned()));
         warnings
     }
 
@@ -53,6 +56,21 @@ impl State {
                 warnings.push(DISCONNECTED.to_owned());
             }
             warnings.extend((self.schedule_warning(contents)).filter(|_| request.keep_identity));
+        }
+        for folder in &plan.folders {
+            let (tag, name) = (&folder.tag, &self.volume(folder.volume)?.name);
+            warnings.push(
+                match (plan.is_new, folders::counterpart(self, vm, folder)) {
+                    (true, _) => {
+                        format!("folder `{tag}` is restored as `{name}`, which no other VM has")
+                    }
+                    (false, Some(_)) => format!("the present folder `{tag}` is detached and kept"),
+                    (false, None) => format!(
+                        "folder `{tag}` is restored as `{name}` but not attached, because the VM \
+                     shares that folder or no longer has it"
+                    ),
+                },
+            );
         }
         for (index, (disk, id)) in contents.disks.iter().zip(&plan.volumes).enumerate() {
             let is_chosen = request.local || request.pool.is_some();
