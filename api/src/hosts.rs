@@ -233,8 +233,7 @@ pub struct Host {
     pub witness: bool,
     /// Cluster revision of the last change to this object.
     pub revision: u64,
-    /// Verification code of a pending host. To approve the host, read the code from its
-    /// console instead.
+    /// Always absent. Only the console of a pending host shows its verification code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
 }

@@ -106,7 +106,7 @@ pub async fn upload_guest(through: &Appliance, host: &Name) -> Result<()> {
     Ok(())
 }
 
-/// Approves the machine that waits for it, once its console shows the code that the cluster has for it.
+/// Approves the machine that waits for it, with the code from its console.
 async fn approve(api: &Client, joins: &Appliance) -> Result<()> {
     let waits = eventually("a machine waits for approval", secs(120), async || {
         let hosts = api.host_list().await?.items;
@@ -115,15 +115,21 @@ async fn approve(api: &Client, joins: &Appliance) -> Result<()> {
             .find(|host| host.phase == HostPhase::Pending))
     });
     let waits = waits.await?;
-    let code = waits.code.context("it has no code")?;
-    eventually("its console shows the code", secs(60), async || {
-        let screen = joins.machine.serial().screen();
-        ensure!(screen.contains(&code), "`{code}` is not on it:\n{screen}");
-        Ok(Some(()))
-    })
-    .await?;
+    let code = join_code(&joins.machine).await?;
     api.host_approve(waits.id, &HostApproval { code }).await?;
     Ok(())
+}
+
+/// Reads the verification code from the console of a machine that waits for approval.
+pub async fn join_code(machine: &Machine) -> Result<String> {
+    eventually("its console shows the code", secs(60), async || {
+        let screen = machine.serial().screen();
+        let mut words = screen.split(|it: char| !it.is_ascii_alphanumeric() && it != '-');
+        let code = words.find(|word| word.split('-').map(str::len).eq([4; 4]));
+        ensure!(code.is_some(), "no code is on it:\n{screen}");
+        Ok(code.map(str::to_owned))
+    })
+    .await
 }
 
 /// Waits until a host sees three that are up.

@@ -2,10 +2,10 @@ import { expect, test } from "../support/fixtures";
 
 test.use({ clusterFlags: "--hosts 3 --pending-host", colorScheme: "dark" });
 
-test("hosts are approved by code or invited by token", async ({ page, ui, api }) => {
+test("hosts are approved by code or invited by token", async ({ page, ui, cluster }) => {
   await page.goto("/hosts");
   await ui.button("Approve").click();
-  const code = String((await api.call("host_get", { host: "dev-new" })).code);
+  const code = cluster.join_code;
   await ui.fill({ "Verification code": "AAAA-AAAA" });
   await expect(ui.dialog).not.toContainText(code);
   await ui.button("Approve", ui.dialog).click();

@@ -14,6 +14,8 @@ export interface Cluster {
   user: string;
   password: string;
   setup_token: string;
+  /** The code on the console of the host that `--pending-host` starts. */
+  join_code: string;
   /** Kills the daemons and their simulated VMs. */
   kill: () => Promise<void>;
   /** Starts the killed cluster again, at the same addresses. It must have only one host. */

@@ -148,6 +148,12 @@ impl DevHost {
         })
     }
 
+    /// The verification code that the console shows while the host waits for approval.
+    pub fn join_code(&self) -> Result<Option<String>> {
+        let context = self.status.borrow().running()?.context;
+        Ok(context.joining.as_ref().and_then(|it| it.status().code))
+    }
+
     /// The token for `lqx setup`, or `None` once an administrator exists. Fails without quorum.
     pub async fn setup_token(&self) -> Result<Option<Secret>> {
         let context = self.status.borrow().running()?.context;

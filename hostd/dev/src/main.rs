@@ -57,9 +57,13 @@ async fn main() -> Result<()> {
         fingerprint: cluster.fingerprint.to_string(),
         token: None,
     };
-    let _pending = match options.pending_host {
+    let pending = match options.pending_host {
         true => Some(DevHost::start(&options.dir, "dev-new", Some(invitation)).await?),
         false => None,
+    };
+    let code = match &pending {
+        Some(host) => await_join_code(host).await,
+        None => None,
     };
     let dir = options.dir.display();
     println!("Development cluster ready in {:.1?}.", started.elapsed());
@@ -69,6 +73,9 @@ async fn main() -> Result<()> {
     }
     println!("  fingerprint  {}", cluster.fingerprint);
     println!("  user         {ADMIN} (password in {dir}/password)");
+    if let Some(code) = &code {
+        println!("  join code    {code} (of dev-new)");
+    }
     println!("  logs         {dir}/*/hostd.log");
     println!("\nIn another terminal:\n");
     if let Some(programs) = std::env::current_exe()?.parent() {
@@ -76,8 +83,19 @@ async fn main() -> Result<()> {
     }
     println!("  export LQX_CONFIG=\"{}\"", cluster.lqx_config.display());
     println!("  lqx host list\n\nPress Ctrl-C to stop. Delete {dir} to start over.");
-    let login = json!({"user": ADMIN, "password": cluster.password});
+    let login = json!({"user": ADMIN, "password": cluster.password, "join_code": code});
     serve(&options.dir, &cluster.hosts, login).await
+}
+
+/// A host that was approved in an earlier run has no code.
+async fn await_join_code(host: &DevHost) -> Option<String> {
+    for _ in 0..200 {
+        if let Ok(Some(code)) = host.join_code() {
+            return Some(code);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    None
 }
 
 async fn first_visit(dir: &Path) -> Result<()> {

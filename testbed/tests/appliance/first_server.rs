@@ -109,7 +109,7 @@ fn a_rack_becomes_one_cluster_without_a_key_press() -> Result<()> {
         });
         let pending = pending.await.with_context(screens)?;
         ensure!(pending.inventory.product.ends_with("SN2"), "{pending:?}");
-        let code = pending.code.context("the request has no code")?;
+        let code = testbed::cluster::join_code(&machines[2]).await?;
         api.host_approve(pending.id, &HostApproval { code }).await?;
         for port in 0..3 {
             let (name, own) = (

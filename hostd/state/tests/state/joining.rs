@@ -40,7 +40,7 @@ fn a_host_waits_until_it_is_approved_and_is_up_once_it_has_come() {
     let waits = world.state.applicant(BETA).unwrap();
     let waits = world.state.applicant_view(waits);
     assert_eq!(waits.phase, HostPhase::Pending);
-    assert_eq!(waits.code.unwrap().len(), 19);
+    assert_eq!(waits.code, None);
     let again = world.ok(join(BETA, "beta", "b", None));
     assert!(again.changes.is_empty(), "{again:?}");
 

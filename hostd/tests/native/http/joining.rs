@@ -156,10 +156,8 @@ async fn a_machine_without_one_waits_until_it_is_approved() {
         panic!("it was let in");
     };
     let shown = admin.host_get("beta").await.unwrap();
-    assert_eq!(
-        (shown.phase, shown.code),
-        (HostPhase::Pending, Some(code.clone()))
-    );
+    assert_eq!((shown.phase, shown.code), (HostPhase::Pending, None));
+    assert!(!format!("{:?}", admin.host_list().await.unwrap()).contains(&code));
     let guess = admin
         .host_approve("beta", &approval("aaaa-aaaa-aaaa"))
         .await;
@@ -183,8 +181,10 @@ async fn the_maintenance_of_a_host_is_begun_shown_and_ended() {
     let lab = Lab::new().await;
     let admin = lab.admin().await;
     reachable(&lab).await;
-    lab.stranger().host_join(&asks("beta", None)).await.unwrap();
-    let code = admin.host_get("beta").await.unwrap().code.unwrap();
+    let answer = lab.stranger().host_join(&asks("beta", None)).await.unwrap();
+    let JoinAnswer::Pending { code } = answer else {
+        panic!("it was let in");
+    };
     admin.host_approve("beta", &approval(&code)).await.unwrap();
     let (on, off) = (MaintenanceSet { on: true }, MaintenanceSet { on: false });
     let begun = admin.host_maintenance_set("beta", &on).await.unwrap();
@@ -329,10 +329,7 @@ async fn a_machine_asks_until_it_is_approved_and_starts_anew_as_a_member() {
     let waits = status(&machine, |status| status.phase == JoinPhase::Pending).await;
     let shown = admin.host_get("beta").await.unwrap();
     let code = waits.code.unwrap();
-    assert_eq!(
-        (shown.phase, shown.code),
-        (HostPhase::Pending, Some(code.clone()))
-    );
+    assert_eq!((shown.phase, shown.code), (HostPhase::Pending, None));
     let told = machine.context.joining.as_ref().unwrap().status().condition;
     assert!(told.unwrap().cause.contains(&code), "the console shows it");
     assert!(!machine.restart.is_cancelled());

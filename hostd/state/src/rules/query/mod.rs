@@ -341,7 +341,7 @@ impl State {
                     applicant.peer.address.ip()
                 ),
                 since: applicant.at,
-                next: "approve the host if its console shows the same code; otherwise remove it"
+                next: "approve the host with the code that its console shows, or remove it"
                     .to_owned(),
                 reason: None,
             }),
@@ -351,7 +351,7 @@ impl State {
             voting: None,
             witness: false,
             revision: applicant.revision,
-            code: Some(applicant.code()),
+            code: None,
         }
     }
 
