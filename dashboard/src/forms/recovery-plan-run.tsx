@@ -97,7 +97,6 @@ function RecoveryRunForm({
   const { values, bind } = useForm({
     vms: isAll ? undefined : first,
     mode: kind === "failover" && disabled ? "unplanned" : "planned",
-    reprotect: kind === "failback",
     time: "",
     keep: false,
     boot: null as number | null,
@@ -116,7 +115,7 @@ function RecoveryRunForm({
     boot_timeout_seconds: values.boot ?? undefined,
     shutdown_timeout_seconds: shutsDown ? values.shutdown : undefined,
   };
-  const operation = `recovery_plan_${values.reprotect ? "take_back" : kind}` as const;
+  const operation = `recovery_plan_${kind === "failback" ? "take_back" : kind}` as const;
   const losses = replicas
     .filter(({ vm }) => isUnplanned && (values.vms ?? all).includes(vm))
     .map(({ name, point_at }) => {
@@ -175,7 +174,6 @@ function RecoveryRunForm({
           {...bind("keep")}
         />
       )}
-      {kind === "failback" && <Checkbox label="Then replicate them again" {...bind("reprotect")} />}
       {isUnplanned && (
         <Notice
           tone="warning"

@@ -53,9 +53,9 @@ endpoints! {
     recovery_plan_cleanup(plan): sites Post "/recovery-plans/{plan}/cleanup", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 202 Json<RecoveryPlan>;
     /// Takes over a plan's VMs from the other site, and starts them.
     recovery_plan_failover(plan): sites Post "/recovery-plans/{plan}/failover", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
-    /// Brings back VMs that were failed over. The other site must reprotect them.
+    /// Brings back VMs that were failed over, and replicates them again. The other site must hand
+    /// them back or reprotect them.
     recovery_plan_failback(plan): sites Post "/recovery-plans/{plan}/failback", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
-    /// Fails back, and then replicates the VMs to the other site again. That site must hand them
-    /// back.
+    /// The same as a failback.
     recovery_plan_take_back(plan): sites Post "/recovery-plans/{plan}/take-back", [ClusterAdmin on Cluster], AnyHost, Run, Json<RecoveryStart> => 202 JsonAccepted<RecoveryPlan>;
 }

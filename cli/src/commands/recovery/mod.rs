@@ -68,14 +68,14 @@ pub(super) enum Command {
     },
     /// Take over the VMs from the other site, and start them in this cluster
     Failover(runs::Failover),
-    /// Bring VMs that were failed over back to this cluster
+    /// Bring VMs that were failed over back to this cluster, and replicate them again
     ///
     /// Run `lqx site hand-back` at the other site first. Writes that this cluster had not
     /// replicated before the failover are kept as a backup.
     Failback {
         #[command(flatten)]
         options: runs::Takeover,
-        /// Then replicate the VMs to the other site again
+        /// Also wait until the first new points have reached the other site
         #[arg(long)]
         reprotect: bool,
     },

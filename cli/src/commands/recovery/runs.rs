@@ -154,10 +154,8 @@ pub(super) async fn failback(
         .confirmed_request(client, "Fail back", effect)
         .await?;
     let run = &options.run;
-    let accepted = match reprotect {
-        true => client.recovery_plan_take_back(&run.plan, &request).await?,
-        false => client.recovery_plan_failback(&run.plan, &request).await?,
-    };
+    // Unlike `recovery_plan_failback`, this also reverses replication on hosts of 0.6.0.
+    let accepted = client.recovery_plan_take_back(&run.plan, &request).await?;
     let (began, report) = (Instant::now(), accepted.object.failover.clone());
     follow(client, accepted, &run.wait, output).await?;
     let Some(report) = report.filter(|_| reprotect && !run.wait.no_wait) else {

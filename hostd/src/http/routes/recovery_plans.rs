@@ -51,22 +51,22 @@ pub(super) async fn recovery_plan_cleanup(call: Call) -> Result<Reply, ApiError>
 }
 
 pub(super) async fn recovery_plan_test(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Test, false).await
+    run(call, RecoveryKind::Test).await
 }
 
 pub(super) async fn recovery_plan_failover(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Failover, false).await
+    run(call, RecoveryKind::Failover).await
 }
 
 pub(super) async fn recovery_plan_failback(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Failback, false).await
+    run(call, RecoveryKind::Failback).await
 }
 
 pub(super) async fn recovery_plan_take_back(call: Call) -> Result<Reply, ApiError> {
-    run(call, RecoveryKind::Failback, true).await
+    run(call, RecoveryKind::Failback).await
 }
 
-async fn run(call: Call, kind: RecoveryKind, reprotects: bool) -> Result<Reply, ApiError> {
+async fn run(call: Call, kind: RecoveryKind) -> Result<Reply, ApiError> {
     let mut request: RecoveryStart = call.body()?;
     let (plan, object) = plan_of(&call)?;
     let (site, _) = call.look(|state| state.recovery_plan(plan).map(|it| it.site))?;
@@ -93,9 +93,9 @@ async fn run(call: Call, kind: RecoveryKind, reprotects: bool) -> Result<Reply, 
         RecoveryKind::Failover if request.planned => RecoveryKind::PlannedFailover,
         other => other,
     };
-    let command = site_command(match reprotects {
-        true => SiteChange::TakeBack { plan, request },
-        false => SiteChange::Run {
+    let command = site_command(match kind {
+        RecoveryKind::Failback => SiteChange::TakeBack { plan, request },
+        _ => SiteChange::Run {
             plan,
             kind,
             request,

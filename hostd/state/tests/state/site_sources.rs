@@ -35,9 +35,17 @@ fn backup_command(change: BackupChange) -> Command {
 
 /// VM `web` runs, and the other site has accepted its first point.
 fn protected() -> World {
+    protected_with(Vec::new())
+}
+
+fn protected_with(nics: Vec<api::vms::NicSpec>) -> World {
     let mut world = three::world();
     world.ok(raise());
-    three::runs(&mut world, WEB, three::on_disks("web", &["data"]));
+    let spec = api::vms::VmCreate {
+        nics,
+        ..three::on_disks("web", &["data"])
+    };
+    three::runs(&mut world, WEB, spec);
     let (site, task, secret) = (SITE, world.task(), Secret("secret".into()));
     let spec = r#"{"name": "dr", "local_addresses": ["main.example:443"]}"#;
     world.ok(command(SiteChange::Create(Box::new(NewSite {
@@ -261,6 +269,28 @@ fn a_failed_over_vm_stays_down_and_becomes_a_standby_after_a_verified_backup() {
     for request in [world.start(WEB), world.vm_delete(WEB), edit] {
         assert!(world.refused(request).contains("is a standby for site"));
     }
+}
+
+#[test]
+fn a_running_vm_that_was_failed_over_is_disconnected_and_then_asked_to_shut_down() {
+    let mut world = protected_with(vec![nic("lan"), nic("lan")]);
+    answer(&mut world, take_over);
+    for _ in 0..2 {
+        let vm = world.vm(WEB);
+        assert_eq!(vm.phase, VmPhase::Running);
+        let (generation, task) = (vm.generation, vm.plugs[0].task);
+        world.ok(Command::VmPlugged {
+            vm: WEB,
+            generation,
+            task,
+            fault: None,
+        });
+        tick(&mut world, 0);
+    }
+    let vm = world.vm(WEB);
+    assert!(vm.nics.iter().all(|it| it.disconnected));
+    let deadline = api::units::Millis(u64::MAX);
+    assert_eq!(vm.stop, Some(hostd_state::StopMode::Graceful { deadline }));
 }
 
 #[test]
