@@ -16,8 +16,8 @@ pub const GUEST_TIMEOUT_SECONDS_MAX: u32 = 3600;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShutdownRequest {
-    /// Seconds after which a guest that has not shut down is powered off, from 1 to 3600. The
-    /// default is 300.
+    /// Seconds after which a guest that has not shut down is powered off, from 1 to 3600. By
+    /// default, no guest is powered off: one that still runs after 300 seconds is suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_timeout_seconds: Option<u32>,
     /// Continue without hosts that are unreachable now or become so. They may stay powered on.
@@ -60,7 +60,8 @@ pub struct ClusterShutdown {
     pub vms: Vec<ShutdownVm>,
     /// All hosts.
     pub hosts: Vec<ShutdownHost>,
-    /// In phase `idle`, the running operations that prevent a shutdown.
+    /// In phase `idle`, the running operations that prevent a shutdown. Afterwards, the guests
+    /// that have not shut down and cannot be suspended, for which the shutdown waits.
     pub blockers: Vec<String>,
 }
 

@@ -7,13 +7,13 @@ import { plural, sentence } from "~/format/text";
 import { showShutdown } from "~/pages/hosts/ShutdownCard";
 import { closeDialog } from "~/ui/Dialog";
 import { Checkbox } from "~/ui/choice-fields";
-import { NumberField } from "~/ui/number-fields";
+import { OptionalNumberField } from "~/ui/number-fields";
 import { useForm } from "~/ui/use-form";
 
 export function ClusterShutdownForm() {
   const preview = useApi("shutdown_get", {}, { staleTime: 0, refetchInterval: 2000 });
   const { values, bind } = useForm({
-    guest_timeout_seconds: 300,
+    guest_timeout_seconds: null as number | null,
     skip_unreachable: false,
     leave_stopped: false,
   });
@@ -44,9 +44,9 @@ export function ClusterShutdownForm() {
           <WarningList title="These operations must end first" items={blockers.map(sentence)} />
         )}
       </QueryView>
-      <NumberField
-        label="Guest timeout (seconds)"
-        hint="A guest that has not shut down by then is powered off."
+      <OptionalNumberField
+        label="Cut the power after (seconds)"
+        hint="If empty, a guest that has not shut down after 300 seconds is suspended."
         max={3600}
         {...bind("guest_timeout_seconds")}
       />

@@ -14,7 +14,7 @@ const NAMES_MAX: usize = 5;
 
 #[derive(Debug, Args)]
 pub(crate) struct Shutdown {
-    /// Power off a guest that has not shut down after this time (default: 300)
+    /// Power off a guest that has not shut down after this time [default: suspend it after 300]
     #[arg(long, value_name = "SECONDS")]
     guest_timeout: Option<u32>,
     /// Continue without unreachable hosts, which may stay powered on
@@ -79,6 +79,13 @@ async fn follow(client: &Client, mut status: ClusterShutdown) -> Result<ClusterS
                 return Err(Failure::Ended(
                     "the shutdown was cancelled, or the hosts have restarted".to_owned(),
                 ));
+            }
+            ShutdownPhase::StoppingVms if !status.blockers.is_empty() => {
+                return Err(Failure::Ended(format!(
+                    "the shutdown is waiting for:\n  {}\nIt continues when you shut these guests \
+                     down or run `lqx vm power-off`; `lqx cluster shutdown --cancel` ends it",
+                    status.blockers.join("\n  ")
+                )));
             }
             ShutdownPhase::StoppingVms | ShutdownPhase::ReleasingStorage => {}
         }

@@ -5,6 +5,7 @@ import { apiQuery, POLLED, queryClient, useApi } from "~/api/queries";
 import { RelativeTime } from "~/components/RelativeTime";
 import { ActionButton } from "~/components/actions";
 import { nameColumn } from "~/components/columns";
+import { WarningList } from "~/components/notices";
 import { track } from "~/components/track";
 import { sentence } from "~/format/text";
 import { Card, Properties } from "~/ui/Card";
@@ -57,7 +58,7 @@ export function ShutdownCard() {
   const ups = useApi("ups_get", {}, { ...POLLED, enabled: phase !== "idle" });
   const isPowerFailing = ups.data?.shutting_down;
   if (!data || phase === "idle") return null;
-  const { vms, hosts, since, request } = data;
+  const { vms, hosts, since, request, blockers } = data;
   const running = vms.filter(({ stopped }) => !stopped).map(({ name }) => name);
   const stopped = vms.length - running.length;
   const isSilent = hasCode(error, "unavailable", "timeout");
@@ -97,6 +98,7 @@ export function ShutdownCard() {
           the cluster, power on all hosts.
         </Notice>
       )}
+      <WarningList title="The shutdown waits for these VMs" items={blockers.map(sentence)} />
       <Properties
         values={{
           Step: STEPS[phase],

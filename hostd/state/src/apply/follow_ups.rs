@@ -33,6 +33,7 @@ const STEPS: &[(When, FollowUp)] = &[
     (FromLeader, |step, _| unsteady::proceed(step, step.at)),
     (Always, |step, _| vms::migration::proceed(step)),
     (Always, |step, _| memory_tier::proceed(step)),
+    (Always, shutdown::observe),
     (Always, |step, it| shutdown::proceed(step, now(step, it))),
     (Always, |step, _| cluster_update::proceed(step)),
     (NoShutdown, |step, _| vms::apply::job::proceed(step)),
@@ -46,6 +47,9 @@ const STEPS: &[(When, FollowUp)] = &[
     (NotAccounts, |step, _| pool_evacuation::proceed(step)),
     (NotAccounts, |step, _| tasks::proceed(step)),
     (Always, |step, _| pools::datastore::proceed(step)),
+    (Always, |step, it| {
+        vms::windows::proceed(step, it.is_the_leaders())
+    }),
 ];
 
 /// A command without an effect of its own.

@@ -3,11 +3,31 @@
 use api::ids::HostId;
 use api::shutdown::ShutdownPhase;
 use api::units::Millis;
+use api::vms::VmPhase;
 
 use crate::records::cluster::{PATIENCE, Shutdown};
-use crate::records::{Refused, State};
+use crate::records::{Refused, State, VmRecord};
 
 impl State {
+    /// Why rebooting or powering off a host would lose writes that wait for a pool.
+    pub fn pending_writes(&self, host: HostId) -> Option<String> {
+        let mut vms = self.vms().filter(|vm| vm.host == host);
+        // A VM that waits for the pool in order to start has written nothing.
+        let trouble = |vm: &VmRecord| {
+            self.storage_trouble(vm)
+                .filter(|_| vm.phase != VmPhase::Starting)
+        };
+        let (vm, why) = vms.find_map(|vm| Some((vm, trouble(vm)?)))?;
+        let more = match vms.filter_map(trouble).count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        Some(format!(
+            "the pending writes of VM `{}`{more} would be lost ({})",
+            vm.name, why.cause
+        ))
+    }
+
     pub(crate) fn not_shutting_down(&self) -> Result<(), Refused> {
         if !self.is_shutting_down() {
             return Ok(());

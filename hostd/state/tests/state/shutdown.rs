@@ -376,3 +376,111 @@ proptest! {
         prop_assert_eq!(phase(&world), Idle);
     }
 }
+
+/// Reports that the guest's time has run out.
+fn ignores(world: &mut World, vm: VmId) {
+    let Some(StopMode::Request { revision, .. }) = world.vm(vm).stop else {
+        panic!("{:?} cuts the power", world.vm(vm).stop);
+    };
+    reports(world, vm, VmReport::ShutdownIgnored { revision });
+}
+
+fn reports(world: &mut World, vm: VmId, report: VmReport) {
+    world.ok(observed(vm, world.vm(vm).generation, report));
+}
+
+#[test]
+fn a_guest_that_ignores_the_shutdown_is_suspended_or_named_and_keeps_its_power() {
+    let mut world = cluster();
+    world.ok(begin(PLAIN));
+    ignores(&mut world, BATCH);
+    assert_eq!(world.vm(BATCH).phase, VmPhase::Suspending);
+    assert!(world.refused(CANCEL).contains("is being suspended"));
+    reports(&mut world, BATCH, VmReport::NotSuspended(fault("no_room")));
+    let blockers = world.state.shutdown_view().blockers;
+    assert!(blockers.len() == 1 && blockers[0].starts_with("VM `batch`: the guest did not shut"));
+    assert_eq!(world.vm(WEB).phase, VmPhase::Running);
+
+    ignores(&mut world, BATCH);
+    reports(&mut world, BATCH, VmReport::Ended(VmExit::Suspended));
+    assert!(world.state.shutdown_view().blockers.is_empty());
+    exits(&mut world, WEB);
+    exits(&mut world, DB);
+    release(&mut world, &HOSTS, "boot-1");
+    assert_eq!(phase(&world), PoweringOff);
+    boot(&mut world, &HOSTS, "boot-2");
+    assert_eq!(world.vm(BATCH).phase, VmPhase::Starting);
+    assert!(world.vm(BATCH).on_disk.is_some());
+}
+
+#[test]
+fn a_shutdown_cuts_the_power_at_level_7() {
+    let mut world = world();
+    world.ok(Command::LevelRaise { level: 7 });
+    runs(&mut world, WEB, on_disks("web", &["root"]));
+    world.ok(begin(PLAIN));
+    assert!(matches!(
+        world.vm(WEB).stop,
+        Some(StopMode::Within {
+            timeout_ms: 300_000,
+            ..
+        })
+    ));
+}
+
+#[test]
+fn a_planned_shutdown_has_a_deadline_only_while_power_fails() {
+    let mut world = cluster();
+    world.ok(ups::add("a"));
+    world.ok(begin(PLAIN));
+    world.ok(ups::FAILED);
+    exits(&mut world, BATCH);
+    assert!(matches!(
+        world.vm(WEB).stop,
+        Some(StopMode::Within {
+            timeout_ms: 120_000,
+            ..
+        })
+    ));
+    world.ok(ups::RETURNED);
+    exits(&mut world, WEB);
+    ignores(&mut world, DB);
+}
+
+#[test]
+fn a_host_in_maintenance_resumes_the_guest_that_it_has_suspended() {
+    let mut world = world();
+    world.ok(raise());
+    runs(&mut world, WEB, on_disks("web", &["data"]));
+    let suspend = world.suspend(WEB);
+    world.ok(suspend);
+    reports(&mut world, WEB, VmReport::Ended(VmExit::Suspended));
+    world.ok(Command::HostMaintenance {
+        host: HOST,
+        on: true,
+    });
+    let start = world.start(WEB);
+    assert!(world.refused(start).contains("maintenance"));
+    let change = ShutdownChange::Resume { vm: WEB };
+    world.ok(Command::Shutdown { change });
+    boot(&mut world, &[HOST], "boot-2");
+    assert_eq!(world.vm(WEB).phase, VmPhase::Starting);
+    assert!(world.vm(WEB).on_disk.is_some());
+}
+
+#[test]
+fn writes_are_pending_on_a_host_whose_vms_wait_for_a_pool() {
+    let mut world = cluster();
+    assert_eq!(world.state.pending_writes(HOST), None);
+    let pool = world.state.pools().next().unwrap().id;
+    for host in [HOST, BETA] {
+        let report = hostd_state::Report::Failed(fault("pool_away"));
+        world.ok(Command::PoolObserved { pool, host, report });
+    }
+    let danger = world.state.pending_writes(HOST).unwrap();
+    assert!(
+        danger.contains("VM `web` would be lost (pool `nas`"),
+        "{danger}"
+    );
+    assert_eq!(world.state.pending_writes(BETA), None);
+}

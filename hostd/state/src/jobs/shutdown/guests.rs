@@ -1,4 +1,4 @@
-//! Stops the VMs in reverse restart order, and starts them again.
+//! Stops or suspends the VMs in reverse restart order, and starts them again.
 
 use std::collections::BTreeSet;
 
@@ -7,24 +7,92 @@ use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::{VmIntent, VmPhase};
 
+use crate::apply::Command;
 use crate::records::cluster::Shutdown;
 use crate::records::ups::PowerFailure;
-use crate::records::{Gather, HostRecord, State, VmRecord};
+use crate::records::vms::StopMode;
+use crate::records::{Fault, Feature, Gather, HostRecord, Refused, State, VmRecord, VmReport};
+use crate::rules::can;
 use crate::transitions::Step;
 use crate::transitions::vms::{life, migration, observed};
+
+/// The condition of a VM for which a shutdown waits without a limit.
+pub(super) const BLOCKS_SHUTDOWN: &str = "blocks_shutdown";
 
 /// Records the VMs that should be running, and stops those that are next.
 pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
     let running = step.state.vms().filter(|vm| vm.intent == VmIntent::Running);
     shutdown.vms.extend(running.map(|vm| vm.id));
-    let seconds = shutdown.guest_timeout_seconds();
-    let deadline = Millis(step.at.0.saturating_add(u64::from(seconds) * 1000));
+    let timeout_ms = u64::from(shutdown.guest_timeout_seconds(step.state)) * 1000;
+    let mode = match shutdown.suspends(step.state) {
+        true => StopMode::Request {
+            timeout_ms,
+            revision: step.revision,
+        },
+        false => life::graceful(step, Millis(step.at.0.saturating_add(timeout_ms))),
+    };
     for id in next(step.state, shutdown.power_failure) {
         if let Ok(mut vm) = life::get(step, id) {
-            life::bring_down(&mut vm, life::graceful(step, deadline));
+            life::bring_down(&mut vm, mode);
             step.put_vm(vm);
         }
     }
+}
+
+/// Suspends a guest that has ignored the shutdown. If that fails, [`stop`] asks the guest again.
+pub(crate) fn observe(step: &mut Step<'_>, command: &Command) {
+    let Command::VmObserved { vm, report, .. } = command else {
+        return;
+    };
+    let state = &*step.state;
+    let suspends = state
+        .shutdown
+        .as_ref()
+        .is_some_and(|it| !it.is_waiting() && it.suspends(state));
+    let Some(vm) = state
+        .vm(*vm)
+        .filter(|it| suspends && it.phase == VmPhase::Running)
+    else {
+        return;
+    };
+    let saved = match report {
+        VmReport::ShutdownIgnored { .. } => can::save(state, vm).map_err(|it| it.message),
+        VmReport::NotSuspended(fault) => Err(fault.cause.clone()),
+        _ => return,
+    };
+    let mut vm = vm.clone();
+    match saved {
+        Ok(()) => vm.phase = VmPhase::Suspending,
+        Err(cause) => {
+            let cause = format!("the guest did not shut down, and could not be suspended: {cause}");
+            let next = "shut it down, power it off, or cancel the cluster shutdown";
+            vm.condition = Some(Fault::new(BLOCKS_SHUTDOWN, cause, next).condition(step.at));
+        }
+    }
+    step.put_vm(vm);
+}
+
+/// Nothing would resume a VM whose suspension outlasts the shutdown.
+pub(super) fn check_none_suspending(state: &State) -> Result<(), Refused> {
+    let is_saved = |vm: &&VmRecord| {
+        vm.phase == VmPhase::Suspending && state.host(vm.host).is_some_and(HostRecord::is_up)
+    };
+    let applies = state.has(Feature::ShutdownSuspends) && state.is_shutting_down();
+    match state.vms().find(is_saved).filter(|_| applies) {
+        Some(vm) => Err(Refused::wrong_phase(
+            format!("VM `{}` is being suspended", vm.name),
+            "cancel the shutdown when that has finished",
+        )),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn resume(step: &mut Step<'_>, id: VmId) -> Result<(), Refused> {
+    step.state.not_shutting_down()?;
+    if life::get(step, id)?.phase == VmPhase::Suspended {
+        observed::start_again(step, vec![id]);
+    }
+    Ok(())
 }
 
 /// The VMs to stop now: of those that no running VM depends on, the ones with the lowest priority.
@@ -59,14 +127,17 @@ fn next(state: &State, failure: Option<PowerFailure>) -> Vec<VmId> {
 /// ordinary rules decide whether the VM fails over or waits.
 pub(super) fn restart(step: &mut Step<'_>, shutdown: &Shutdown) {
     let mut stopped = Vec::new();
-    let recorded = shutdown.vms.iter();
-    for id in recorded.filter(|_| !shutdown.request.leave_stopped) {
+    for id in &shutdown.vms {
         let Ok(mut vm) = life::get(step, *id) else {
             continue;
         };
+        let resumes = vm.phase == VmPhase::Suspended && step.state.has(Feature::ShutdownSuspends);
         match vm.phase {
+            // Autostart passes over suspended VMs.
+            _ if shutdown.request.leave_stopped && !(resumes && vm.autostart) => {}
             _ if vm.may_run_elsewhere() || is_moving(&vm) => {}
             VmPhase::Stopped => stopped.push(vm.id),
+            VmPhase::Suspended if resumes => stopped.push(vm.id),
             VmPhase::Stopping if !is_stopped_by_user(step.state, &vm) => {
                 (vm.intent, vm.restart_after_stop) = (VmIntent::Running, true);
                 step.put_vm(vm);

@@ -20,8 +20,9 @@ use api::shutdown::{
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::guests::observe;
 use crate::records::cluster::{Release, Shutdown};
-use crate::records::{Gather, HostRecord, Outcome, Refused, State};
+use crate::records::{Feature, Gather, HostRecord, Outcome, Refused, State};
 use crate::transitions::{Step, hosts};
 
 /// A step of a cluster shutdown.
@@ -40,6 +41,9 @@ pub enum ShutdownChange {
         boot_id: String,
         warning: Option<String>,
     },
+    /// Resumes a VM that its host has suspended in order to go down. Unlike a start, this is
+    /// allowed in maintenance mode.
+    Resume { vm: VmId },
 }
 
 /// What a shutdown requires of a host.
@@ -84,8 +88,22 @@ impl Shutdown {
         }
     }
 
-    fn guest_timeout_seconds(&self) -> u32 {
-        (self.request.guest_timeout_seconds).unwrap_or(GUEST_TIMEOUT_SECONDS_DEFAULT)
+    fn guest_timeout_seconds(&self, state: &State) -> u32 {
+        let planned = (self.request.guest_timeout_seconds).unwrap_or(GUEST_TIMEOUT_SECONDS_DEFAULT);
+        match self.power_failure.is_some() && self.is_patient(state) {
+            true => planned.min(state.ups.policy.guest_timeout_seconds),
+            false => planned,
+        }
+    }
+
+    /// Whether nobody has asked for a deadline.
+    fn is_patient(&self, state: &State) -> bool {
+        state.has(Feature::ShutdownSuspends) && self.request.guest_timeout_seconds.is_none()
+    }
+
+    /// Whether a guest that outlasts the timeout is suspended instead of powered off.
+    fn suspends(&self, state: &State) -> bool {
+        self.is_patient(state) && self.power_failure.is_none()
     }
 
     /// Whether the shutdown waits for this host.
@@ -150,6 +168,7 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &ShutdownChange) -> Result<Outc
     match change {
         ShutdownChange::Begin { request } => begin(step, *request)?,
         ShutdownChange::Cancel => cancel(step.state)?,
+        ShutdownChange::Resume { vm } => guests::resume(step, *vm)?,
         ShutdownChange::Released {
             host,
             boot_id,
@@ -220,6 +239,7 @@ fn check_timeout(seconds: u32) -> Result<(), Refused> {
 
 fn cancel(state: &mut State) -> Result<(), Refused> {
     state.not_power_failing()?;
+    guests::check_none_suspending(state)?;
     let Some(shutdown) = &mut state.shutdown else {
         return Err(Refused::wrong_phase(
             "no cluster shutdown is in progress",

@@ -95,7 +95,7 @@ fn power_failed(step: &mut Step<'_>, runtime_seconds: u32) {
     let mut timeout = GUEST_TIMEOUT_SECONDS_MAX;
     match step.state.shutdown.take() {
         Some(planned) if is_planned => {
-            timeout = planned.guest_timeout_seconds();
+            timeout = planned.guest_timeout_seconds(step.state);
             shutdown = planned;
         }
         // The VMs of the last shutdown still wait for their start.
@@ -109,7 +109,10 @@ fn power_failed(step: &mut Step<'_>, runtime_seconds: u32) {
     }
     let timeout = timeout.min(step.state.ups.policy.guest_timeout_seconds);
     let ordered = runtime_seconds.saturating_sub(timeout + HOSTS_SECONDS);
-    shutdown.request.guest_timeout_seconds = Some(timeout);
+    // If power returns, a planned shutdown continues without a deadline.
+    if !(is_planned && shutdown.is_patient(step.state)) {
+        shutdown.request.guest_timeout_seconds = Some(timeout);
+    }
     shutdown.request.skip_unreachable = true;
     shutdown.power_failure = Some(PowerFailure {
         is_planned,

@@ -5,6 +5,7 @@ use api::shutdown::{ClusterShutdown, ShutdownHost, ShutdownPhase, ShutdownVm};
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::VmPhase;
 
+use super::guests::BLOCKS_SHUTDOWN;
 use crate::records::{Feature, HostRecord, State};
 use crate::rules::vms::failover;
 use crate::transitions::tasks::kind_of;
@@ -39,9 +40,20 @@ impl State {
             request: shutdown.map(|it| it.request),
             vms: vms.collect(),
             hosts: hosts.collect(),
-            blockers: shutdown.map_or_else(|| blockers(self), |_| Vec::new()),
+            blockers: shutdown.map_or_else(|| blockers(self), |_| stuck_guests(self)),
         }
     }
+}
+
+fn stuck_guests(state: &State) -> Vec<String> {
+    let stuck = state.vms().filter_map(|vm| {
+        let why = vm
+            .condition
+            .as_ref()
+            .filter(|it| it.code == BLOCKS_SHUTDOWN)?;
+        Some(format!("VM `{}`: {}", state.qualified_name(vm), why.cause))
+    });
+    stuck.collect()
 }
 
 /// The operations that a shutdown must not interrupt. Those on unreachable hosts

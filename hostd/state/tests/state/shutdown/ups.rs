@@ -193,7 +193,7 @@ fn a_second_failure_before_all_hosts_are_back_forgets_no_vm() {
 fn a_planned_shutdown_is_hurried_and_continues_when_power_returns() {
     let mut world = watching();
     world.ok(begin(PLAIN));
-    assert_eq!(timeout_ms(&world, BATCH), Some(300_000));
+    assert_eq!(timeout_ms(&world, BATCH), None);
     world.ok(FAILED);
     assert_eq!(timeout_ms(&world, BATCH), Some(120_000));
     assert!(!world.state.is_shutdown_unplanned());
