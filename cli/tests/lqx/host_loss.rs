@@ -105,3 +105,55 @@ fn removing_a_host_copies_the_images_that_only_it_stores() {
     assert_eq!(lab.names("host list"), ["dev-1"]);
     lab.ok("vm create web --template gold");
 }
+
+/// Starts `db`, whose guest ignores the power button and cannot be saved.
+fn start_stuck_guest(lab: &Lab) {
+    lab.ok("vm create db --memory 64M --disk-size 4M --start");
+    let launcher = lab.cluster.hosts[0].launcher().unwrap();
+    launcher.deaf(true);
+    let full = serde_json::json!({"code": "no_room", "cause": "the disk is full", "next": "wait"});
+    launcher.fail(Some(serde_json::from_value(full).unwrap()));
+}
+
+#[test]
+fn a_host_stays_in_service_rather_than_cut_a_guests_power() {
+    let lab = Lab::start(1);
+    lab.ok("vm create web --memory 64M --disk-size 4M --start");
+    start_stuck_guest(&lab);
+    let mut reboot = lab.spawn("host reboot");
+    reboot.wait_for("shutting down or suspending");
+    let launcher = lab.cluster.hosts[0].launcher().unwrap();
+    let web = serde_json::from_value(lab.json("vm show web")["id"].clone()).unwrap();
+    let off = hostd_dev::Phase::Ended(api::vms::VmExit::GuestPowerOff);
+    launcher.becomes(web, off);
+    assert!(eventually(|| lab.ok("task list").contains("failed")));
+    launcher.fail(None);
+    assert_eq!(launcher.launches(), 2);
+
+    let refusal = reboot.exits(1);
+    assert!(
+        refusal.contains("1 VM(s)") && refusal.contains("`db` (the disk is full)"),
+        "{refusal}"
+    );
+    assert!(eventually(|| launcher.launches() == 3));
+    let db = lab.json("vm show db");
+    assert!(
+        db["phase"] == "running" && db["last_exit"].is_null(),
+        "{db}"
+    );
+    launcher.deaf(false);
+    lab.prints(0, "host reboot", "rebooting");
+}
+
+#[test]
+fn an_update_stops_and_names_a_guest_that_would_lose_power() {
+    let lab = Lab::start(1);
+    lab.wait_for_cluster_updates();
+    start_stuck_guest(&lab);
+    std::fs::write(lab.file("update.efi"), "simulated version 9.0.0").unwrap();
+    let error = lab
+        .spawn("cluster update update.efi --reboot --restart-vms")
+        .exits(1);
+    assert!(error.contains("`db` (the disk is full)"), "{error}");
+    assert!(lab.json("vm show db")["last_exit"].is_null());
+}

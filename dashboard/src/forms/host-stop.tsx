@@ -111,6 +111,7 @@ function ForceDialog({ title, host, send, refusal }: HostStop & { refusal: unkno
       typedName={host}
       losses={[
         `The cluster's quorum, or access to the replicated pool, while ${host} is off. On every host, the VMs that need it stop responding until it recovers.`,
+        "In a reboot or power-off: writes that wait for a pool, and the memory of guests that neither shut down nor can be suspended",
       ]}
       onSubmit={() => send(1)}
     >

@@ -35,6 +35,7 @@ use hostd_testing::retry;
 use tempfile::TempDir;
 
 pub use hostd::protection::readers::Connection;
+pub use hostd::vms::Phase;
 
 pub use self::host::{DevHost, ON_TRIAL};
 pub use self::timers::Timers;

@@ -24,12 +24,12 @@ pub type FakeBackends = HostBackends<(FakeLauncher, FakeVolumes, FakeImages, Fak
 
 /// A fake host that has nothing yet.
 pub fn backends() -> FakeBackends {
-    HostBackends {
-        launcher: FakeLauncher::default(),
-        volumes: FakeVolumes::default(),
-        images: FakeImages::default(),
-        links: FakeLinks::default(),
-    }
+    HostBackends::new(
+        FakeLauncher::default(),
+        FakeVolumes::default(),
+        FakeImages::default(),
+        FakeLinks::default(),
+    )
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

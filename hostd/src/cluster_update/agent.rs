@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use api::boot::HostBoot;
 use api::cluster_update::{ClusterUpdateHost, HostUpdatePhase as Phase};
 use api::ids::{HostId, TaskId};
-use api::system::PowerAction;
+use api::system::{POWER_ABANDONED, PowerAction};
 use api::units::Millis;
 use api::{ApiError, ErrorCode};
 use hostd_state::jobs::cluster_update::{Turn, UpdateChange, UpdateReport};
@@ -241,9 +241,18 @@ impl UpdateAgent {
                     return Err(error);
                 }
             } else {
-                self.system.power(PowerAction::Reboot).await?;
+                self.system.power_safely(PowerAction::Reboot).await?;
             }
             memory.has_acted = true;
+        }
+        if phase == Phase::Restarting
+            && !turn.host.live
+            && let Some(why) = self.system.power_status()
+            && why.code == POWER_ABANDONED
+        {
+            let message = format!("host {}: {}", turn.host.name, why.cause);
+            let hint = why.next + STAYS_STAGED;
+            return Err(ApiError::new(ErrorCode::UnsafeToStop, message, hint));
         }
         Ok(match phase {
             Phase::Staging => self.ready(),

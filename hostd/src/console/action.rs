@@ -16,6 +16,10 @@ pub enum Action {
     Power(PowerAction),
     /// Reboot this host into its previous version.
     Rollback(api::ids::HostId),
+    /// Restart or switch off despite a refusal.
+    PowerForce(api::ids::HostId, PowerAction),
+    /// Roll back despite a refusal.
+    RollbackForce(api::ids::HostId),
     /// Set the management address.
     NetworkSet(NetworkSettings),
     /// See who answers at an address.

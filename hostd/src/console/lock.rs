@@ -217,9 +217,9 @@ impl Prompt {
 fn purpose(action: &Action) -> &'static str {
     use api::system::PowerAction::{PowerOff, Reboot};
     match action {
-        Action::Power(Reboot) => "RESTART this host",
-        Action::Power(PowerOff) => "POWER OFF this host",
-        Action::Rollback(_) => "ROLL BACK and restart this host",
+        Action::Power(Reboot) | Action::PowerForce(_, Reboot) => "RESTART this host",
+        Action::Power(PowerOff) | Action::PowerForce(_, PowerOff) => "POWER OFF this host",
+        Action::Rollback(_) | Action::RollbackForce(_) => "ROLL BACK and restart this host",
         Action::NetworkSet(_) => "apply the network settings",
         Action::Look(_) | Action::Join(_) => "join a cluster",
         Action::VmStart(_) => "start the selected VM",

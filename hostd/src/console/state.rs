@@ -113,6 +113,8 @@ pub struct State {
     pub power_armed: Option<PowerAction>,
     /// The armed reboot is a rollback.
     pub rollback_armed: bool,
+    /// The forced form of the power action whose refusal is shown.
+    pub force_offered: Option<Action>,
 }
 
 impl State {
@@ -171,6 +173,19 @@ impl State {
                 if self.screen == Screen::InstallProgress {
                     self.screen = Screen::InstallDisks;
                 }
+            }
+            Event::Unsafe(action, error) => {
+                self.message = Some(format!("{}. {}", error.message, error.hint));
+                let host = self
+                    .system
+                    .as_ref()?
+                    .host
+                    .filter(|_| self.screen == Screen::Power)?;
+                self.force_offered = match action {
+                    Action::Power(power) => Some(Action::PowerForce(host, power)),
+                    Action::Rollback(_) => Some(Action::RollbackForce(host)),
+                    _ => None,
+                };
             }
             Event::Unreachable(why) => self.unreachable = Some(why),
         }
@@ -277,7 +292,7 @@ impl State {
         };
         self.selected = 0;
         self.message = None;
-        self.power_armed = None;
+        (self.power_armed, self.force_offered) = (None, None);
         self.new_name.clear();
         self.screen = screen;
     }
@@ -406,7 +421,9 @@ impl State {
     }
 
     fn on_key_power(&mut self, key: Key) -> Option<Action> {
+        let forced = self.force_offered.take();
         let wanted = match key {
+            Key::Char('f') => return forced,
             Key::Char('b') if self.is_installer() => return None,
             Key::Char('r' | 'b') => PowerAction::Reboot,
             Key::Char('o') => PowerAction::PowerOff,

@@ -329,9 +329,17 @@ async fn perform(client: &Client, action: Action, events: &mpsc::SyncSender<Even
         Action::Power(power) => client
             .system_power(&api::system::PowerRequest { action: *power })
             .await
-            .map(|()| "The host is shutting down."),
+            .map(|()| "The host is shutting down. Status shows it if a guest prevents that."),
         Action::Rollback(host) => client
             .host_rollback(host)
+            .await
+            .map(|_| "Rebooting into the previous version."),
+        Action::PowerForce(host, power) => client
+            .host_power_force(host, &api::system::PowerRequest { action: *power })
+            .await
+            .map(|()| "The host is shutting down."),
+        Action::RollbackForce(host) => client
+            .host_rollback_force(host)
             .await
             .map(|_| "Rebooting into the previous version."),
         Action::NetworkSet(settings) => client
@@ -346,6 +354,9 @@ async fn perform(client: &Client, action: Action, events: &mpsc::SyncSender<Even
     };
     match outcome {
         Ok(sentence) => Event::Accepted(sentence.to_owned()),
+        Err(ClientError::Refused { error, .. }) if error.code == ErrorCode::UnsafeToStop => {
+            Event::Unsafe(action, error)
+        }
         Err(ClientError::Refused { error, .. }) => Event::Refused(error),
         Err(error) => failed(&error, "Try again."),
     }

@@ -1,19 +1,34 @@
-//! Shuts down the guests before the host restarts or powers off.
+//! Shuts down or suspends the guests before the host reboots or powers off.
+//!
+//! ```text
+//!   request ──► power button ──60 s──► suspend ──all are down, or forced──► stop the loops, go down
+//!      ▲                                  │
+//!      └───── start the others again ◄────┘ a guest still runs
+//! ```
+//! The host serves until the last step, so it can still abandon the request.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::ApiError;
+use api::condition::Condition;
 use api::hosts::HostUpdate;
 use api::ids::{TaskId, VmId};
-use api::system::{LogLine, NetworkSettings, PowerAction, System};
+use api::system::{
+    LogLine, NetworkSettings, POWER_ABANDONED, PowerAction, STOPPING_GUESTS, System,
+};
+use api::tasks::TaskPhase;
 use api::units::Millis;
-use api::vms::VmExit;
+use api::vms::{VmExit, VmPhase};
 use futures_util::future::{BoxFuture, join_all};
-use hostd_state::{Command, Meta, State, VmReport};
+use hostd_state::jobs::shutdown::ShutdownChange;
+use hostd_state::records::Feature;
+use hostd_state::{Command, Meta, State};
 use hostd_sys::{Upload, timers};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -21,19 +36,62 @@ use super::join;
 use super::power_failure::PowerFailure;
 use crate::cluster::Cluster;
 use crate::host::SystemApi;
-use crate::reconcile::{checkpoints, suspended};
+use crate::reconcile::checkpoints;
 use crate::storage::pools::HostVolumes;
-use crate::vms::{Launcher, Phase, Saving, VmRequest};
+use crate::vms::{GuestHold, Launcher, LocalVm, Phase, VmRequest};
 
 /// How long guests get to power themselves off before they are suspended.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
-/// How long the host then waits for saves, and for the guests that cannot be suspended.
+/// How much longer a guest that cannot be suspended gets, unless the request is forced.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(180);
+/// The limit for saves, and for the wait before a forced request cuts the power.
 const SUSPEND_WITHIN: Duration = Duration::from_secs(30 * 60);
+/// How long an abandoned request stays a condition of the host.
+const SHOWN_FOR: Duration = Duration::from_secs(3600);
+const POLL_EVERY: Duration = Duration::from_millis(100);
+/// The most guests that a condition names.
+const NAMES_MAX: usize = 10;
 
 /// The machine, whose power switch first lets the guests power off.
 pub(super) struct Draining {
     pub(super) machine: Arc<dyn SystemApi>,
-    pub(super) drain: watch::Sender<Option<PowerAction>>,
+    pub(super) switch: watch::Sender<Switch>,
+}
+
+/// The pending power request, and the outcome of the last.
+#[derive(Default)]
+pub(super) struct Switch {
+    action: Option<PowerAction>,
+    is_forced: bool,
+    status: Option<Condition>,
+}
+
+/// Carries out power requests.
+pub(super) struct Drain<L> {
+    pub(super) switch: watch::Sender<Switch>,
+    pub(super) hold: GuestHold,
+    pub(super) launcher: L,
+    pub(super) cluster: Cluster,
+    pub(super) volumes: HostVolumes,
+    pub(super) machine: Arc<dyn SystemApi>,
+    pub(super) failure: Arc<PowerFailure>,
+}
+
+impl Draining {
+    /// A request replaces a pending one, unless only that one is forced.
+    fn request(&self, action: PowerAction, is_forced: bool) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.switch.send_modify(|switch| {
+            if switch.action.is_none() {
+                let cause = "the host is shutting down or suspending its guests";
+                let next = "it then reboots or powers off";
+                switch.status = Some(condition(STOPPING_GUESTS, cause.into(), next));
+            }
+            if is_forced || !switch.is_forced {
+                (switch.action, switch.is_forced) = (Some(action), is_forced);
+            }
+        });
+        Box::pin(async { Ok(()) })
+    }
 }
 
 // A method that is not forwarded would silently take its default.
@@ -79,12 +137,23 @@ impl SystemApi for Draining {
     }
 
     fn system(&self) -> BoxFuture<'_, Result<System, ApiError>> {
-        self.machine.system()
+        Box::pin(async {
+            let mut system = self.machine.system().await?;
+            system.conditions.extend(self.power_status());
+            Ok(system)
+        })
     }
 
     fn power(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.drain.send_replace(Some(action));
-        Box::pin(async { Ok(()) })
+        self.request(action, true)
+    }
+
+    fn power_safely(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.request(action, false)
+    }
+
+    fn power_status(&self) -> Option<Condition> {
+        self.switch.borrow().status.clone()
     }
 
     fn update(&self, file: Upload) -> BoxFuture<'_, Result<HostUpdate, ApiError>> {
@@ -115,120 +184,192 @@ impl SystemApi for Draining {
     }
 }
 
-/// Waits for a power action. The reconcilers rest first: what guests do now is not what their users want, so the VMs
-/// that run today are wanted running after the restart.
-pub(super) async fn drain_guests(
-    mut asked: watch::Receiver<Option<PowerAction>>,
-    (supervisors, cluster, volumes): (impl Launcher, Cluster, HostVolumes),
-    (machine, failure): (Arc<dyn SystemApi>, Arc<PowerFailure>),
-    resting: CancellationToken,
-    part: JoinHandle<()>,
-) {
-    let action = match asked.wait_for(Option::is_some).await {
-        Ok(action) => *action,
-        Err(_) => return,
-    };
-    let Some(mut action) = action else { return };
-    resting.cancel();
-    join(vec![part]).await;
-    let mut changed = supervisors.changed();
-    let living = || {
-        let vms = supervisors.list().into_iter();
-        vms.filter(|vm| !matches!(vm.phase, Phase::Ended(_)))
-            .map(|vm| vm.vm)
-            .collect::<Vec<_>>()
-    };
-    info!(guests = living().len(), ?action, "shutting down guests");
-    let is_alone = failure.is_alone();
-    if is_alone {
-        failure.stop_guests(&supervisors).await;
-    } else {
-        for vm in living() {
-            supervisors.request(vm, VmRequest::PowerButton).await;
+impl<L: Launcher> Drain<L> {
+    /// Returns after asking the machine to go down. `loops` ends when `resting` is cancelled.
+    pub(super) async fn run(self, resting: CancellationToken, loops: JoinHandle<()>) {
+        let mut requests = self.switch.subscribe();
+        loop {
+            let request = requests.wait_for(|it| it.action.is_some());
+            if timeout(SHOWN_FOR, request).await.is_err() {
+                self.switch
+                    .send_if_modified(|it| it.action.is_none() && it.status.take().is_some());
+                continue;
+            }
+            self.hold.begin();
+            let causes = self.stop_guests().await;
+            if self.decide(&causes) {
+                break;
+            }
+            self.hold.end(&self.launcher.list());
         }
-        let down = async { while !living().is_empty() && changed.changed().await.is_ok() {} };
-        if tokio::time::timeout(timers::period(DRAIN_WITHIN), down)
-            .await
-            .is_err()
-        {
-            let is_urgent = || failure.is_alone() || cluster.read(State::is_shutting_down);
-            let saves = living().into_iter();
-            let saves = saves.map(|vm| suspend(&cluster, &supervisors, &volumes, vm));
-            let saved = async {
-                join_all(saves).await;
-                while !living().is_empty() && changed.changed().await.is_ok() {}
-            };
-            let urgent = async {
-                while !is_urgent() {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                }
+        resting.cancel();
+        join(vec![loops]).await;
+        let mut action = self.switch.borrow().action.unwrap_or(PowerAction::Reboot);
+        if self.failure.is_alone() {
+            self.failure.stop_guests(&self.launcher).await;
+            action = self.failure.last_action();
+        }
+        for vm in self.remaining() {
+            warn!(%vm, "a guest has neither shut down nor been suspended, and loses power");
+        }
+        for LocalVm { vm, generation, .. } in self.launcher.list() {
+            checkpoints::keep(
+                &self.cluster,
+                &self.launcher,
+                &self.volumes,
+                (vm, generation),
+            )
+            .await;
+        }
+        if let Err(error) = self.machine.power(action).await {
+            warn!(error = %error.message, "could not restart or power off the host");
+        }
+    }
+
+    /// The guests that would lose power. A saved state is usable only once the cluster knows it.
+    fn remaining(&self) -> Vec<VmId> {
+        let is_suspending = |id| {
+            (self.cluster).read(|state| {
+                state
+                    .vm(id)
+                    .is_some_and(|vm| vm.phase == VmPhase::Suspending)
+            })
+        };
+        let remains = |it: &LocalVm| match it.phase {
+            Phase::Ended(VmExit::Suspended) => is_suspending(it.vm),
+            Phase::Ended(_) => false,
+            Phase::Starting | Phase::Running | Phase::Paused => true,
+        };
+        let processes = self.launcher.list().into_iter();
+        processes.filter(remains).map(|it| it.vm).collect()
+    }
+
+    /// Returns why guests could not be suspended. A power failure or a cluster shutdown cuts the
+    /// wait short, because they have deadlines of their own.
+    async fn stop_guests(&self) -> BTreeMap<VmId, String> {
+        let mut causes = BTreeMap::new();
+        let is_forced = || self.switch.borrow().is_forced;
+        let is_shutdown = || self.cluster.read(State::is_shutting_down);
+        let is_down = || self.remaining().is_empty();
+        let work = async {
+            info!(guests = self.remaining().len(), "shutting down guests");
+            for vm in self.remaining() {
+                self.launcher.request(vm, VmRequest::PowerButton).await;
+            }
+            let _ = timeout(timers::period(DRAIN_WITHIN), until(is_down)).await;
+            let suspended = async {
+                let saves = self.remaining().into_iter();
+                let saves =
+                    saves.map(|vm| async move { Some((vm, self.suspend(vm).await.err()?)) });
+                causes.extend(join_all(saves).await.into_iter().flatten());
+                let _ = timeout(timers::period(GIVE_UP_AFTER), until(is_down)).await;
+                until(|| is_down() || !is_forced()).await;
             };
             tokio::select! {
                 biased;
-                () = urgent => {}
-                _ = tokio::time::timeout(SUSPEND_WITHIN, saved) => {}
+                () = until(is_shutdown) => {}
+                _ = timeout(SUSPEND_WITHIN, suspended) => {}
             }
-            for vm in living() {
-                warn!(%vm, "a guest has neither shut down nor been suspended, and loses power");
-            }
+        };
+        tokio::select! {
+            biased;
+            () = until(|| self.failure.is_alone() || is_shutdown() && !is_forced()) => {}
+            () = work => {}
         }
+        causes
     }
-    for have in supervisors.list() {
-        checkpoints::keep(&cluster, &supervisors, &volumes, (have.vm, have.generation)).await;
+
+    /// Suspends a guest that has not shut down, and has it resume after the hold or the next boot.
+    async fn suspend(&self, vm: VmId) -> Result<(), String> {
+        let propose = async |command| {
+            let proposed = self
+                .cluster
+                .propose(Meta::host(Millis::now()), command)
+                .await;
+            proposed
+                .map(drop)
+                .map_err(|error| ApiError::from(error).message)
+        };
+        let task = TaskId::mint();
+        propose(Command::VmSuspend { vm, task }).await?;
+        let phase = || {
+            self.cluster
+                .read(|state| Some(state.task(task)?.phase.clone()))
+        };
+        let has_shut_down = || {
+            let mut processes = self.launcher.list().into_iter();
+            processes.any(|it| it.vm == vm && it.phase == Phase::Ended(VmExit::GuestPowerOff))
+        };
+        until(|| phase() != Some(TaskPhase::Running) || has_shut_down()).await;
+        let resume = match phase() {
+            Some(TaskPhase::Failed { error }) => return Err(error.message),
+            Some(TaskPhase::Running) => return Ok(()),
+            _ if self
+                .cluster
+                .read(|state| state.has(Feature::ShutdownSuspends)) =>
+            {
+                let change = ShutdownChange::Resume { vm };
+                Command::Shutdown { change }
+            }
+            _ => Command::VmStart {
+                vm,
+                task: TaskId::mint(),
+                from_reserve: true,
+            },
+        };
+        if let Err(cause) = propose(resume).await {
+            warn!(%vm, cause, "a guest is suspended, and must be started manually");
+        }
+        Ok(())
     }
-    if is_alone {
-        action = failure.last_action();
-    }
-    if let Err(error) = machine.power(action).await {
-        warn!(error = %error.message, "could not restart or power off the host");
+
+    /// Returns whether the host goes down. If not, the request ends with a condition that says why.
+    fn decide(&self, causes: &BTreeMap<VmId, String>) -> bool {
+        let remaining = self.remaining();
+        let describe = |id: &VmId| {
+            let name = self
+                .cluster
+                .read(|state| Some(state.qualified_name(state.vm(*id)?)));
+            let name = name.unwrap_or_else(|| id.to_string());
+            let cause = causes
+                .get(id)
+                .map(|it| format!(" ({it})"))
+                .unwrap_or_default();
+            format!("`{name}`{cause}")
+        };
+        let names = Vec::from_iter(remaining.iter().take(NAMES_MAX).map(describe));
+        let cause = format!(
+            "the reboot or power-off was abandoned because {} VM(s) did not shut down and could \
+             not be suspended: {}",
+            remaining.len(),
+            names.join(", ")
+        );
+        let mut goes_down = true;
+        self.switch.send_modify(|switch| {
+            (goes_down, switch.status) = (switch.is_forced || remaining.is_empty(), None);
+            if !goes_down {
+                warn!(cause, "the host stays in service");
+                let next = "stop them, or cut their power with `lqx vm power-off`, and try again";
+                switch.status = Some(condition(POWER_ABANDONED, cause, next));
+                switch.action = None;
+            }
+        });
+        goes_down
     }
 }
 
-/// Suspends a guest that has not shut down, and has it resume after the host's next boot.
-async fn suspend(cluster: &Cluster, launcher: &impl Launcher, volumes: &HostVolumes, vm: VmId) {
-    let process = || launcher.list().into_iter().find(|it| it.vm == vm);
-    let Some(generation) = process().map(|it| it.generation) else {
-        return;
-    };
-    let propose = async |command| {
-        let proposed = cluster.propose(Meta::host(Millis::now()), command).await;
-        proposed.map(drop).map_err(|error| error.to_string())
-    };
-    let work = async {
-        let mut changed = launcher.changed();
-        propose(Command::VmSuspend {
-            vm,
-            task: TaskId::mint(),
-        })
-        .await?;
-        let asked = suspended::save(volumes, launcher, (vm, generation)).await;
-        asked.map_err(|fault| fault.cause)?;
-        loop {
-            match process().map(|it| (it.phase, it.saving)) {
-                Some((Phase::Ended(VmExit::Suspended), _)) => break,
-                // The guest has shut down after all.
-                Some((Phase::Ended(_), _)) | None => return Ok(()),
-                Some((_, Saving::Failed(fault))) => return Err(fault.cause),
-                Some(_) => changed.changed().await.map_err(|error| error.to_string())?,
-            }
-        }
-        checkpoints::keep(cluster, launcher, volumes, (vm, generation)).await;
-        let report = VmReport::Ended(VmExit::Suspended);
-        propose(Command::VmObserved {
-            vm,
-            generation,
-            report,
-        })
-        .await?;
-        propose(Command::VmStart {
-            vm,
-            task: TaskId::mint(),
-            from_reserve: true,
-        })
-        .await
-    };
-    match work.await {
-        Ok(()) => info!(%vm, "a guest that did not shut down in time has stopped or is suspended"),
-        Err(cause) => warn!(%vm, cause, "could not suspend a guest, or schedule its resumption"),
+fn condition(code: &str, cause: String, next: &str) -> Condition {
+    Condition {
+        code: code.to_owned(),
+        cause,
+        since: Millis::now(),
+        next: next.to_owned(),
+        reason: None,
+    }
+}
+
+async fn until(is_done: impl Fn() -> bool) {
+    while !is_done() {
+        sleep(POLL_EVERY).await;
     }
 }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
 use super::node::Node;
-use super::power::{Draining, drain_guests};
+use super::power::{Drain, Draining, Switch};
 use super::power_failure::PowerFailure;
 use super::serve::Daemon;
 use super::shutdown::ShutdownAgent;
@@ -80,11 +80,15 @@ impl Daemon {
         };
 
         let stop_loops = CancellationToken::new();
-        let member = opened.start_loops(links, stop_loops.clone());
+        let hold = crate::vms::GuestHold::default();
+        let member = opened.start_loops(links, hold.clone(), stop_loops.clone());
         let (shared, services) = opened.start_services(performance)?;
-        let (drain, drained) = watch::channel(None);
+        let switch = watch::Sender::new(Switch::default());
         let machine = opened.backends.system.clone();
-        let system = Arc::new(Draining { machine, drain });
+        let system = Arc::new(Draining {
+            machine,
+            switch: switch.clone(),
+        });
         let context = opened.api_context(services, system)?;
 
         let Opened {
@@ -120,9 +124,16 @@ impl Daemon {
                 failure: failure.clone(),
             },
         );
-        let guests = (backends.launcher, node.cluster.clone(), storage.volumes);
-        let power = (backends.system, failure.clone());
-        let draining = drain_guests(drained, guests, power, stop_loops.clone(), member);
+        let drain = Drain {
+            switch,
+            hold,
+            launcher: backends.launcher,
+            cluster: node.cluster.clone(),
+            volumes: storage.volumes,
+            machine: backends.system,
+            failure: failure.clone(),
+        };
+        let draining = drain.run(stop_loops.clone(), member);
         let mut driver = Driver::new(Place::EveryHost, &node.cluster, node.host, node.loops);
         driver.start(&table::CLUSTER_UPDATE, updating, UpdateAgent::run);
         driver.start(&table::CLUSTER_SHUTDOWN, shutting_down, ShutdownAgent::run);
@@ -152,7 +163,12 @@ impl Daemon {
 }
 
 impl<L: Launcher + Migrator + Clone> Opened<L> {
-    fn start_loops(&self, links: impl Links, stop: CancellationToken) -> JoinHandle<()> {
+    fn start_loops(
+        &self,
+        links: impl Links,
+        hold: crate::vms::GuestHold,
+        stop: CancellationToken,
+    ) -> JoinHandle<()> {
         let Self {
             config,
             node,
@@ -161,12 +177,13 @@ impl<L: Launcher + Migrator + Clone> Opened<L> {
             ..
         } = self;
         let (launcher, volumes) = (&self.backends.launcher, &storage.volumes);
-        let backends = HostBackends::new(
+        let mut backends = HostBackends::new(
             launcher.clone(),
             volumes.clone(),
             storage.images.clone(),
             links,
         );
+        backends.hold = hold;
         let copies = Copies {
             agreed: node.cluster.clone(),
             host: node.host,

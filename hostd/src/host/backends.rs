@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use api::ApiError;
+use api::condition::Condition;
 use api::hosts::HostUpdate;
 use api::install::{InstallRequest, InstallStatus};
 use api::system::{LogLine, NetworkSettings, PowerAction, System};
@@ -27,6 +28,16 @@ pub trait SystemApi: Send + Sync {
 
     /// Begins to go down, in order, shortly after this returns: the reply must get out first.
     fn power(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>>;
+
+    /// Like [`Self::power`], but the host stays in service if a guest would lose power.
+    fn power_safely(&self, action: PowerAction) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.power(action)
+    }
+
+    /// That the host is stopping its guests for a power action, or why it has abandoned the last.
+    fn power_status(&self) -> Option<Condition> {
+        None
+    }
 
     /// Takes another version of the operating system, which is started next. An error leaves the one that runs as the next one, too.
     fn update(&self, file: Upload) -> BoxFuture<'_, Result<HostUpdate, ApiError>>;

@@ -327,6 +327,7 @@ fn alerts(
         let severity = match it.code.as_str() {
             NO_VIRTUALIZATION | "no_link" | "address_conflict" => Critical,
             "uplink_degraded" | "network_settings" | "clock_wrong" | "disk_unresponsive" => Warning,
+            api::system::POWER_ABANDONED => Warning,
             code => match hardware::severity(code) {
                 Some(severity) => severity,
                 None => continue,

@@ -51,7 +51,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
 }
 
 /// Asks a VM's process to write its state and exit.
-pub(crate) async fn save(
+async fn save(
     volumes: &impl Volumes,
     launcher: &impl Launcher,
     (vm, generation): (VmId, u64),

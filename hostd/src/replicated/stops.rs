@@ -1,5 +1,6 @@
 //! Asks the replicated pool whether a host may stop.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,9 +54,7 @@ impl Replicator {
     /// Refuses unless the pool stays available without the host, and records the permission.
     pub async fn permit_stop(&self, request: StopRequest) -> Result<(), ApiError> {
         let host = request.host;
-        let desired = self.cluster.read(State::desired_replication);
-        let has_disks = |it: &Desired| !it.is_deleting && it.layout.disks_of(host).next().is_some();
-        let Some(desired) = desired.filter(has_disks).map(Arc::new) else {
+        let Some(desired) = self.pool_with_disks_of(host) else {
             return Ok(());
         };
         let stop = |assumed| ReplicationChange::Stop {
@@ -67,20 +66,43 @@ impl Replicator {
             let _ = timeout(RECORD_WITHIN, self.report(desired.pool, stop(None))).await;
             return Ok(());
         }
+        let assumed = self.survivable(&desired, host).await?.into_iter().collect();
+        Ok(self.propose(desired.pool, stop(Some(assumed))).await?)
+    }
+
+    /// Like [`Self::permit_stop`], but records nothing.
+    pub async fn check_stop(&self, host: HostId) -> Result<(), ApiError> {
+        match self.pool_with_disks_of(host) {
+            Some(desired) => self.survivable(&desired, host).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    fn pool_with_disks_of(&self, host: HostId) -> Option<Arc<Desired>> {
+        let desired = self.cluster.read(State::desired_replication);
+        let has_disks = |it: &Desired| !it.is_deleting && it.layout.disks_of(host).next().is_some();
+        desired.filter(has_disks).map(Arc::new)
+    }
+
+    /// The absent hosts and `host`, if the pool stays available without them.
+    async fn survivable(
+        &self,
+        desired: &Arc<Desired>,
+        host: HostId,
+    ) -> Result<BTreeSet<HostId>, ApiError> {
         if desired.layout.stage == Stage::Forming {
-            return Err(refusal(&desired, host, "the pool is being created"));
+            return Err(refusal(desired, host, "the pool is being created"));
         }
         let mut hosts = desired.absent_hosts();
         hosts.insert(host);
-        let assumed = hosts.iter().copied().collect();
-        let (engine, copy) = (self.engine.clone(), desired.clone());
-        let answer = on_thread(move || engine.can_stop(&copy, &hosts));
+        let (engine, copy, absent) = (self.engine.clone(), desired.clone(), hosts.clone());
+        let answer = on_thread(move || engine.can_stop(&copy, &absent));
         let cause = match timeout(ANSWER_WITHIN, answer).await.ok().flatten() {
-            Some(Ok(true)) => return Ok(self.propose(desired.pool, stop(Some(assumed))).await?),
-            Some(Ok(false)) => cause(&desired, host),
+            Some(Ok(true)) => return Ok(hosts),
+            Some(Ok(false)) => cause(desired, host),
             Some(Err(error)) => error.to_string(),
             None => "the pool did not answer in time".to_owned(),
         };
-        Err(refusal(&desired, host, &cause))
+        Err(refusal(desired, host, &cause))
     }
 }

@@ -7,7 +7,7 @@ use hostd_storage::pools::Pools;
 use hostd_storage::transfer::Transfers;
 use hostd_storage::{Images, Volumes};
 
-use crate::{Launcher, Migrator};
+use crate::{GuestHold, Launcher, Migrator};
 
 /// Names the type of each backend: the real ones, or fakes in tests.
 pub trait BackendTypes: Send + Sync + 'static {
@@ -43,6 +43,8 @@ pub struct HostBackends<B: BackendTypes> {
     pub images: B::Images,
     /// Creates networks.
     pub links: B::Links,
+    /// Holds back the starts and stops of VMs while the host prepares to go down.
+    pub hold: GuestHold,
 }
 
 impl<L: Launcher, V: Volumes + Pools, I: Images, N: Links> HostBackends<(L, V, I, N)> {
@@ -53,6 +55,7 @@ impl<L: Launcher, V: Volumes + Pools, I: Images, N: Links> HostBackends<(L, V, I
             volumes,
             images,
             links,
+            hold: GuestHold::default(),
         }
     }
 }

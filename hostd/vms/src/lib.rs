@@ -20,6 +20,7 @@ mod opened;
 mod status;
 
 mod attachment;
+mod hold;
 pub mod leases;
 pub mod plan;
 pub mod rtc;
@@ -64,6 +65,7 @@ mod vmm_log;
 
 pub use self::access::{Dump, VmProcesses};
 pub use self::backends::{BackendTypes, HostBackends, MigratingBackends};
+pub use self::hold::GuestHold;
 pub use self::launcher::{Launcher, PlugOrder, PointInTimeOrder, VmRequest};
 pub use self::migration::{MigrationStatus, Migrator, SendOptions};
 pub use self::opened::{NewOverlay, OpenedBoot, OpenedDisk, OpenedVm};

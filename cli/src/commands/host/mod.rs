@@ -19,7 +19,7 @@ use api::client::Client;
 use api::hosts::{HostRename, HostUpdate};
 use api::ids::ExportId;
 use api::names::{Name, Ref};
-use api::system::{PowerAction, PowerRequest};
+use api::system::{POWER_ABANDONED, PowerAction, PowerRequest, STOPPING_GUESTS};
 use clap::Subcommand;
 use serde_json::json;
 
@@ -127,7 +127,7 @@ pub(super) enum Command {
     Reboot {
         /// Host name or ID; optional only if there is one host
         host: Option<Ref>,
-        /// Continue even if the cluster loses its quorum, or a replicated pool becomes unavailable
+        /// Continue even if the cluster loses its quorum, a pool or pending writes, or a guest its power
         #[arg(long)]
         force: bool,
     },
@@ -136,7 +136,7 @@ pub(super) enum Command {
     PowerOff {
         /// Host name or ID; optional only if there is one host
         host: Option<Ref>,
-        /// Continue even if the cluster loses its quorum, or a replicated pool becomes unavailable
+        /// Continue even if the cluster loses its quorum, a pool or pending writes, or a guest its power
         #[arg(long)]
         force: bool,
     },
@@ -314,12 +314,15 @@ async fn power(
                 ));
             }
             // A machine in install mode has no host ID, and no pool either.
-            system.host.filter(|_| force).map(|id| Ref::Id(id.0))
+            system.host.map(|id| Ref::Id(id.0))
         }
     };
     match host {
         Some(host) if force => client.host_power_force(&host, &request).await?,
-        Some(host) => client.host_power(&host, &request).await?,
+        Some(host) => {
+            client.host_power(&host, &request).await?;
+            await_power(client, &host).await?;
+        }
         None => client.system_power(&request).await?,
     }
     let text = match action {
@@ -327,4 +330,32 @@ async fn power(
         PowerAction::PowerOff => "the host is powering off",
     };
     output.object(&json!({ "action": action }), text)
+}
+
+/// Waits until a host has stopped its guests and goes down. Fails if it stays in service.
+async fn await_power(client: &Client, host: &Ref) -> Result<(), Failure> {
+    /// A host that misses this many polls in a row has gone down.
+    const MISSES_MAX: u32 = 3;
+    const ANSWER_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+    let (mut misses, mut polls) = (0, 0);
+    while misses < MISSES_MAX {
+        misses += 1;
+        if let Ok(Ok(health)) =
+            tokio::time::timeout(ANSWER_WITHIN, client.host_health_get(host)).await
+        {
+            let find = |code: &str| health.conditions.iter().find(|it| it.code == code);
+            if let Some(why) = find(POWER_ABANDONED) {
+                return Err(Failure::Ended(format!("{}; {}", why.cause, why.next)));
+            }
+            let Some(progress) = find(STOPPING_GUESTS) else {
+                break;
+            };
+            (misses, polls) = (0, polls + 1);
+            if polls == 2 {
+                crate::output::note(&progress.cause);
+            }
+        }
+        tokio::time::sleep(crate::waiting::POLL_EVERY).await;
+    }
+    Ok(())
 }

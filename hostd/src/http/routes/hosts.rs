@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::images::counted;
 use super::system::go_down;
+use crate::cluster::Cluster;
 use crate::host::receiving::UPDATE_LEN_MAX;
 use crate::http::call::{Call, Reply};
 use crate::http::elsewhere::moved;
@@ -119,25 +120,13 @@ pub(super) async fn host_loss_get(call: Call) -> Result<Reply, ApiError> {
     Reply::json(&loss.ok_or(missing)?, revision)
 }
 
-/// Refuses to stop this host if the others would lose their quorum, unless the request forces it.
-pub(super) fn keep_quorum(call: &Call) -> Result<(), ApiError> {
-    let (Some(cluster), Some(host)) = (&call.context.cluster, call.context.host) else {
-        return Ok(());
-    };
+/// Whether the other hosts would lose their quorum without this one.
+pub(super) fn holds_quorum(cluster: &Cluster, host: HostId) -> bool {
     let voting = cluster.voting();
-    let is_needed = cluster.read(|state| {
+    cluster.read(|state| {
         let others_run = state.hosts().any(|it| it.id != host && it.is_up());
         others_run && !decides_without(state, host, &voting)
-    });
-    if !is_needed || call.query("force") == Some(1) {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        api::ErrorCode::UnsafeToStop,
-        "without this host the cluster has no quorum: nothing could be changed, and protected VMs \
-         would pause",
-        "bring the other hosts back first, use `lqx cluster shutdown`, or use `--force`",
-    ))
+    })
 }
 
 /// Those that vote and are up are a majority without this one.

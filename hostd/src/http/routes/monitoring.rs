@@ -2,6 +2,7 @@
 
 use api::ids::HostId;
 use api::syslog::{SyslogFraming, SyslogSettings};
+use api::system::{POWER_ABANDONED, STOPPING_GUESTS};
 use api::{ApiError, ErrorCode};
 use hostd_state::Command;
 use uuid::Uuid;
@@ -49,7 +50,12 @@ pub(super) async fn host_logs(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn host_health_get(call: Call) -> Result<Reply, ApiError> {
     super::hosts::here(&call)?;
-    Reply::json(&monitor(&call)?.health.report(), None)
+    let mut report = monitor(&call)?.health.report();
+    // The conditions are samples, but clients wait for these two.
+    (report.conditions)
+        .retain(|it| ![STOPPING_GUESTS, POWER_ABANDONED].contains(&it.code.as_str()));
+    report.conditions.extend(call.context.system.power_status());
+    Reply::json(&report, None)
 }
 
 pub(super) async fn host_sensors_get(call: Call) -> Result<Reply, ApiError> {

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
-use api::ApiError;
 use api::endpoints::List;
 use api::system::{Health, LogLine, Mode, NetworkSettings, PowerAction, PowerRequest};
 use api::units::Mib;
+use api::{ApiError, ErrorCode};
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
@@ -124,11 +124,55 @@ pub(super) async fn go_down(call: &Call, request: PowerRequest) -> Result<Reply,
         PowerAction::Reboot => "reboot",
         PowerAction::PowerOff => "power_off",
     };
-    super::hosts::keep_quorum(call)?;
-    super::replicated::permit_stop(call, call.context.host, true).await?;
+    permit_power(call).await?;
     call.note(what, "ok").await?;
-    call.context.system.power(request.action).await?;
+    begin_power(call, request.action).await?;
     Ok(Reply::Empty { revision: None })
+}
+
+/// Refuses to reboot or power off this host unless that is safe or forced. The refusal names every
+/// danger, because one `force` accepts them all.
+pub(super) async fn permit_power(call: &Call) -> Result<(), ApiError> {
+    let context = &call.context;
+    let (Some(cluster), Some(host)) = (&context.cluster, context.host) else {
+        return Ok(());
+    };
+    if call.query("force") == Some(1) {
+        return super::replicated::permit_stop(call, Some(host), true).await;
+    }
+    let mut dangers = Vec::new();
+    if super::hosts::holds_quorum(cluster, host) {
+        let danger = "without this host the cluster has no quorum: nothing could be changed, and \
+                      protected VMs would pause";
+        dangers.push(danger.to_owned());
+    }
+    dangers.extend(cluster.read(|state| state.pending_writes(host)));
+    // A permission must not be recorded for a host that stays.
+    let pool = match &context.services.replicator {
+        Some(replicator) if !dangers.is_empty() => replicator.check_stop(host).await,
+        _ => super::replicated::permit_stop(call, Some(host), true).await,
+    };
+    match pool {
+        Err(error) if error.code == ErrorCode::UnsafeToStop => dangers.push(error.message),
+        other => other?,
+    }
+    if dangers.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorCode::UnsafeToStop,
+        dangers.join("; "),
+        "wait until all hosts and pools are healthy and in service, or use `lqx cluster shutdown`; \
+         `--force` continues, and cuts the power of guests that neither shut down nor suspend",
+    ))
+}
+
+/// Begins to stop the guests. Only a forced request goes on to cut their power.
+pub(super) async fn begin_power(call: &Call, action: PowerAction) -> Result<(), ApiError> {
+    match call.query("force") {
+        Some(1) => call.context.system.power(action).await,
+        _ => call.context.system.power_safely(action).await,
+    }
 }
 
 pub(super) async fn system_network_get(call: Call) -> Result<Reply, ApiError> {

@@ -43,13 +43,15 @@ const STEPS_MAX: usize = 16;
 enum Work {
     Step(Step),
     Media(Vec<Option<ImageId>>),
+    /// Removes the answer file from the process of this generation.
+    AnswerFile(u64),
 }
 
 impl Work {
     fn kind(&self) -> Option<Discriminant<Step>> {
         match self {
             Self::Step(step) => Some(discriminant(step)),
-            Self::Media(_) => None,
+            Self::Media(_) | Self::AnswerFile(_) => None,
         }
     }
 }
@@ -149,6 +151,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         self.agreed
             .read(|state| have.retain(|process| !is_incoming(state, self.host, &want, process)));
         self.upkeep(&want, &have, &schedule.swept);
+        let is_held = self.backends.hold.is_held();
         let (mut due, mut vms) = (self.work(&want, &have), BTreeSet::new());
         due.retain(|it| vms.insert(it.0));
         let (round, running) = (schedule.round, &schedule.running);
@@ -200,7 +203,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             );
         }
         let is_ending = |it: &WantedVm| matches!(it.want, Want::Down { .. } | Want::Gone);
-        match vms.is_empty() && !want.iter().any(is_ending) {
+        match vms.is_empty() && !is_held && !want.iter().any(is_ending) {
             true => IDLE,
             false => SOON,
         }
@@ -227,14 +230,19 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         }
         // A new disk can wait long for its presence map.
         steps.sort_by_key(|it| matches!(it, Step::Plug(..)));
-        let steps = steps.into_iter().map(|it| (it.vm(), Work::Step(it)));
+        let steps = (steps.into_iter()).filter_map(|it| self.backends.hold.admit(it));
+        let steps = steps.map(|it| (it.vm(), Work::Step(it)));
         let media = self.wrong_media().into_iter();
-        Vec::from_iter(steps.chain(media.map(|(vm, discs)| (vm, Work::Media(discs)))))
+        let media = media.map(|(vm, discs)| (vm, Work::Media(discs)));
+        let stale = self.stale_answer_files().into_iter();
+        let stale = stale.map(|(vm, generation)| (vm, Work::AnswerFile(generation)));
+        Vec::from_iter(steps.chain(media).chain(stale))
     }
 
     async fn attempt(&self, vm: VmId, work: Work) -> Result<(), RoundError> {
         let step = match work {
             Work::Media(discs) => return Ok(self.change_media(vm, discs).await?),
+            Work::AnswerFile(generation) => return self.remove_answer_file(vm, generation).await,
             Work::Step(step) => step,
         };
         // These two repeat, and are logged where they take effect.

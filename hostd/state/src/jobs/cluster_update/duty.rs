@@ -150,6 +150,11 @@ impl State {
                 Obstacle::unlimited("copies", cause)
             }));
         }
+        if !entry.live {
+            all.extend(self.pending_writes(host.id).map(|problem| {
+                Obstacle::unlimited("writes", format!("waiting, because {problem}"))
+            }));
+        }
         if entry.live || !run.evacuates {
             all.extend(busy);
         } else if !is_preparing {
