@@ -75,8 +75,6 @@ const MEDIA_WAIT: Duration = Duration::from_secs(15);
 const MEDIA_POLL: Duration = Duration::from_millis(500);
 /// How long a seed with a disk selector waits for controllers to report their disks.
 const DISKS_SETTLE: Duration = Duration::from_secs(10);
-/// How long a seed waits for disks that do not respond, such as ones that are still spinning up.
-const SLOW_DISK_WAIT: Duration = Duration::from_secs(120);
 /// Longest UKI taken from a URL.
 const UKI_LEN_MAX: u64 = 512 << 20;
 
@@ -220,7 +218,6 @@ impl Installer {
             tokio::time::sleep(DISKS_SETTLE).await;
         }
         let until = tokio::time::Instant::now() + MEDIA_WAIT;
-        let disks_until = tokio::time::Instant::now() + SLOW_DISK_WAIT;
         loop {
             let slow = probe::unresponsive(&self.inner.environment.roots);
             match self.start_from(request.clone(), Origin::Seed).await {
@@ -232,7 +229,7 @@ impl Installer {
                     tokio::time::sleep(MEDIA_POLL).await;
                 }
                 Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::Invalid) => {
-                    if !self.await_slow_disk(slow, disks_until).await {
+                    if !self.await_slow_disk(slow).await {
                         return Err(error);
                     }
                 }

@@ -121,8 +121,9 @@ impl Installer {
     }
 
     /// Waits until one of the unresponsive disks, or of `slow`, answers or fails. Returns `false`
-    /// if there is none, if `until` passes, or if an operator presses a key.
-    pub(super) async fn await_slow_disk(&self, mut slow: Vec<String>, until: Instant) -> bool {
+    /// if there is none, or if an operator presses a key. There is no time limit: nobody would
+    /// restart an unattended install, and the screen names the disk meanwhile.
+    pub(super) async fn await_slow_disk(&self, mut slow: Vec<String>) -> bool {
         let unresponsive = || probe::unresponsive(&self.inner.environment.roots);
         slow.extend(unresponsive());
         if slow.is_empty() {
@@ -131,7 +132,7 @@ impl Installer {
         info!(disks = ?unresponsive(), "waiting for disks to respond");
         let (is_awaited, mut has_changed) = (&self.inner.awaits_seed, false);
         is_awaited.store(true, SeqCst);
-        while !has_changed && is_awaited.load(SeqCst) && Instant::now() < until {
+        while !has_changed && is_awaited.load(SeqCst) {
             sleep(MEDIA_POLL).await;
             let still = unresponsive();
             has_changed = slow.iter().any(|disk| !still.contains(disk));

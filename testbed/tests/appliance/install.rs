@@ -39,7 +39,8 @@ async fn install_from_seed(lab: &mut Lab, disk: &Path) -> Result<()> {
     media::blank(disk, DISK_BYTES)?;
     let seed = "[install]\ndisk = \"lab-disk-0\"\nerase = \"lab-disk-0\"\nhostname = \"seeded\"\n";
     let machine = from_iso(lab, Hardware::Older, disk, Some(seed))?;
-    // Installing, restarting, booting from the disk, and its status screen: all of it must pass by for this to appear.
+    // `BOOT` is the time for one boot. OVMF names the boot entry when the second one begins.
+    (machine.serial()).wait_for(r#""limiquantix" from HD\(1,GPT,"#, BOOT)?;
     lab.keep(Appliance::enrol(machine, BOOT).await?)?;
     Ok(())
 }
