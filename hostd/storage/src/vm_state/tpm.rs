@@ -106,7 +106,12 @@ impl TpmState {
         (written.and_then(|()| self.lock.sync_data())).map_err(at("confirm the lock of", own))?;
         earlier.iter().for_each(|it| remove_fence(it));
         fs::rename(&self.folder, work.join("old")).map_err(at("rename", &self.folder))?;
-        complete_fence(own).map_err(at("rename", &new))?;
+        // A reader may have completed the fence. An opener may have created an empty `state`, which
+        // the rename replaces.
+        match fs::rename(&new, &self.folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.folder.exists() => {}
+            renamed => renamed.map_err(at("rename", &new))?,
+        }
         sync_folder(own)?;
         write_through(&self.folder).map_err(at("set attributes of", &self.folder))?;
         remove_fence(&work);
