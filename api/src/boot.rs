@@ -86,6 +86,28 @@ pub struct HostRecoveryKey {
     pub recovery_key: Secret,
 }
 
+/// A host's recovery key, as the cluster stores it. The last key of a host is its present one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StoredRecoveryKey {
+    /// Host ID. The host may have been removed.
+    pub host: crate::ids::HostId,
+    /// Host name.
+    pub name: crate::names::Name,
+    /// Eight groups of five digits.
+    pub recovery_key: Secret,
+    /// When the cluster first stored the key.
+    pub stored_at: crate::units::Millis,
+    /// Whether an administrator had read the key before.
+    pub was_read: bool,
+}
+
+/// The recovery keys of present and former hosts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StoredRecoveryKeys {
+    /// The keys, oldest first.
+    pub keys: Vec<StoredRecoveryKey>,
+}
+
 /// Request to unlock the replicated pool's disks that another installation has encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

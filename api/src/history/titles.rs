@@ -13,6 +13,7 @@ const TITLES: &[(&str, &str)] = &[
     ("balancing_set", "Set load balancing mode"),
     ("certificate_site_delete", "Remove custom certificate"),
     ("certificate_site_set", "Install custom certificate"),
+    ("cluster_recovery_keys", "Show recovery keys of all hosts"),
     ("console_unlock", "Unlock host console"),
     ("email_delete", "Remove alert email"),
     ("email_set", "Configure alert email"),

@@ -47,3 +47,32 @@ fn a_live_update_is_refused_rolled_back_or_keeps_the_vms_running() {
     lab.ok("vm create db --disk-size 8M --start");
     assert_eq!(launcher.launches(), 2);
 }
+
+#[test]
+fn the_last_host_has_the_recovery_keys_of_the_locked_ones() {
+    let mut lab = Lab::start(3);
+    for host in ["dev-2", "dev-3"] {
+        let file = lab.file(&format!("cluster/{host}/state/simulated-recovery-key"));
+        std::fs::write(file, format!("key-of-{host}")).unwrap();
+    }
+    let is_unsaved = |lab: &Lab, host: &str| {
+        let alerts = lab.ok("alerts");
+        (alerts.lines()).any(|it| it.contains("recovery key") && it.contains(host))
+    };
+    for host in ["dev-2", "dev-3"] {
+        assert!(eventually(|| {
+            lab.spawn(&format!("host reboot {host}")).status() == Some(0)
+        }));
+        assert!(eventually(|| is_unsaved(&lab, host)));
+    }
+    assert_eq!(lab.ok("host recovery-key dev-2").trim(), "key-of-dev-2");
+    assert!(eventually(|| !is_unsaved(&lab, "dev-2")));
+    assert!(is_unsaved(&lab, "dev-3"));
+    assert!(!lab.ok("host show dev-3 -o json").contains("key-of"));
+
+    for host in [1, 2] {
+        let cutting = lab.cluster.hosts[host].cut_power();
+        lab.runtime.block_on(cutting).unwrap();
+    }
+    lab.prints(0, "host recovery-key", "key-of-dev-3");
+}

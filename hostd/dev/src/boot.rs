@@ -3,10 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use api::boot::HostBoot;
+use api::boot::{HostBoot, HostRecoveryKey};
 use api::hosts::HostUpdate;
+use api::users::Secret;
 use api::{ApiError, ErrorCode};
-use hostd::boot::{BootApi, UpdateImage, cannot_roll_back, needs_reboot, nothing_staged};
+use hostd::boot::{
+    BootApi, UpdateImage, cannot_roll_back, needs_reboot, not_encrypted, nothing_staged,
+};
 use tokio_util::sync::CancellationToken;
 
 const NO_PREVIOUS: &str = "no previous version is installed";
@@ -81,6 +84,13 @@ impl BootApi for SimulatedBoot {
     /// Only the status changes: a simulated host always runs VMs with VMware Tools.
     fn set_vmware_tools(&self, enabled: bool) -> Result<(), ApiError> {
         fs::write(self.next.with_extension("tools"), enabled.to_string()).map_err(failed)
+    }
+
+    /// A host has a key if a test has written one. Nothing is encrypted with it.
+    fn recovery_key(&self) -> Result<HostRecoveryKey, ApiError> {
+        let key = fs::read_to_string(self.next.with_file_name("simulated-recovery-key"));
+        let recovery_key = Secret(key.map_err(|_| not_encrypted())?);
+        Ok(HostRecoveryKey { recovery_key })
     }
 
     fn inspect(&self, file: &Path) -> Result<UpdateImage, ApiError> {

@@ -441,7 +441,8 @@ fn no_live_updates() -> ApiError {
     )
 }
 
-fn not_encrypted() -> ApiError {
+/// The error of a host whose state partition is plain.
+pub fn not_encrypted() -> ApiError {
     ApiError::new(
         ErrorCode::WrongPhase,
         "the state partition is not encrypted",

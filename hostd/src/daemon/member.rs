@@ -62,6 +62,7 @@ impl Member {
                 &node.tls,
                 &node.peers,
                 cluster,
+                backends.system.boot(),
             ),
             transfers: ImageTransfers {
                 upload_idle_max: config.upload_idle_max,

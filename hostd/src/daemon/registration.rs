@@ -1,12 +1,18 @@
 //! Registers this host with the cluster, and reports its address and hardware.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use api::ErrorCode;
+use api::boot::HostRecoveryKey;
 use api::hosts::{CpuWeakness, Inventory, NumaNode};
 use api::ids::HostId;
+use api::names::Ref;
 use api::units::Millis;
+use hostd_state::records::Feature;
 use hostd_state::records::cpu::HostCpu;
 use hostd_state::records::hosts::Peer;
+use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_state::{Command, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
@@ -15,6 +21,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::DaemonConfig;
+use crate::boot::BootApi;
 use crate::cluster::Cluster;
 use crate::cluster::tls::TlsIdentity;
 use crate::config::HostConfig;
@@ -43,6 +50,7 @@ pub(super) struct Registration {
     numa: Vec<NumaNode>,
     weaknesses: Vec<CpuWeakness>,
     roots: Roots,
+    boot: Option<Arc<dyn BootApi>>,
     probe_cpu: fn(&Roots) -> std::io::Result<HostCpu>,
 }
 
@@ -53,6 +61,7 @@ impl Registration {
         tls: &TlsIdentity,
         peers: &Peers,
         cluster: &Cluster,
+        boot: Option<Arc<dyn BootApi>>,
     ) -> Self {
         Self {
             cluster: cluster.clone(),
@@ -74,6 +83,7 @@ impl Registration {
             numa: inventory::numa(&daemon.roots),
             weaknesses: inventory::weaknesses(&daemon.roots),
             roots: daemon.roots.clone(),
+            boot,
             probe_cpu: daemon.probe_cpu,
         }
     }
@@ -98,7 +108,8 @@ impl Registration {
             self.report_links(),
             self.tell_numa(),
             self.tell_weaknesses(),
-            self.tell_pci()
+            self.tell_pci(),
+            self.report_recovery_key()
         );
     }
 
@@ -148,6 +159,31 @@ impl Registration {
         let known = self.cluster.read(|state| state.host(host)?.cpu.clone());
         if known.as_ref() != Some(&cpu) {
             self.tell(&Command::HostCpu { host, cpu }).await;
+        }
+    }
+
+    /// Keeps the cluster's copy of this host's recovery key current.
+    async fn report_recovery_key(&self) {
+        while let Some(boot) = self.boot.clone() {
+            match spawn_blocking(move || boot.recovery_key()).await {
+                Ok(Ok(HostRecoveryKey { recovery_key: key })) => {
+                    let (host, is_read) = (self.host, false);
+                    let is_due = self.cluster.read(|state| {
+                        let stored = state.recovery_key(&Ref::Id(host.0));
+                        state.has(Feature::KeyEscrow)
+                            && stored.is_none_or(|it| it.recovery_key != key)
+                    });
+                    if is_due {
+                        let change = EncryptionChange::RecoveryKeyStored { host, key, is_read };
+                        self.tell(&Command::Encryption { change }).await;
+                    }
+                }
+                // The host is not encrypted, which only a reinstall changes.
+                Ok(Err(error)) if error.code == ErrorCode::WrongPhase => return,
+                Ok(Err(error)) => warn!(error = error.message, "could not read the recovery key"),
+                Err(error) => warn!(%error, "could not read the recovery key"),
+            }
+            timers::pause(LINK_INTERVAL).await;
         }
     }
 

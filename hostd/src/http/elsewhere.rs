@@ -83,7 +83,14 @@ pub(super) fn host_of(
     let cluster = context.cluster.as_ref()?;
     let host = cluster.read(|state| match endpoint.served_by {
         ServedBy::AnyHost => None,
-        ServedBy::NamedHost => state.host_ref(&named("host")?).map(|host| host.id),
+        ServedBy::NamedHost => {
+            let reference = named("host")?;
+            let host = state.host_ref(&reference)?;
+            // A locked host cannot give its key. Without quorum, the state still shows it as up.
+            let is_stored = endpoint.name == api::endpoints::host_recovery_key.info.name
+                && state.recovery_key(&reference).is_some();
+            (!is_stored).then_some(host.id)
+        }
         ServedBy::VmHost => state.vm_ref(&named("vm")?).map(|vm| vm.host),
         ServedBy::VolumeHost => state.volume_ref(&named("volume")?).map(|it| it.host),
         ServedBy::BackupHost => {

@@ -58,6 +58,23 @@ pub(super) fn alerts(state: &State, limits: &Thresholds, now: Millis) -> Vec<Ale
             ),
         }
     }
+    let unread = Vec::from_iter(
+        state
+            .hosts_with_unread_keys()
+            .map(|it| format!("`{}`", it.name)),
+    );
+    if !unread.is_empty() {
+        alerts.push(alert(
+            "recovery_key_unsaved",
+            Warning,
+            format!(
+                "nobody has saved the recovery key of host {}; a firmware update can lock all hosts \
+                 at once",
+                hostd_state::records::refused::listed(&unread)
+            ),
+            "store the output of `lqx host recovery-key` outside the cluster",
+        ));
+    }
     if state.has_unexported_lun_keys() {
         alerts.push(alert(
             "key_export_outdated",

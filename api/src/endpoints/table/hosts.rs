@@ -4,6 +4,7 @@ use crate::affinity::ZoneSet;
 use crate::balancing::{Balancing, BalancingSet};
 use crate::boot::{
     HostBoot, HostDisksUnlock, HostKernelSettings, HostRecoveryKey, HostVmwareTools,
+    StoredRecoveryKeys,
 };
 use crate::cluster_update::{ClusterUpdate, ClusterUpdatePlan, ClusterUpdateStart};
 use crate::endpoints::Query;
@@ -30,7 +31,7 @@ const GIVE_UP: Query = Query {
 
 pub(super) const FORCE_STOP: Query = Query {
     name: "force",
-    doc: "Set to 1 to continue even if a replicated pool becomes unavailable without this host, or a reboot or power-off ends the quorum.",
+    doc: "Set to 1 to continue even if a replicated pool becomes unavailable without this host. A forced reboot or power-off may also end the quorum, lose pending writes, and cut the power of guests that neither shut down nor can be suspended.",
 };
 
 endpoints! {
@@ -76,7 +77,11 @@ endpoints! {
     /// suspended, and resume afterwards.
     host_rollback(host): hosts Post "/hosts/{host}/rollback", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 202 Json<HostUpdate>, FORCE_STOP;
     /// Returns the recovery key of a host's state partition and records the access in the audit log.
+    /// The cluster stores the keys, so the host can be down or removed.
     host_recovery_key(host): hosts Post "/hosts/{host}/recovery-key", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey>;
+    /// Returns the recovery keys of all present and former hosts, and records the access in the
+    /// audit log.
+    cluster_recovery_keys(): hosts Post "/cluster/recovery-keys", [ClusterAdmin on Cluster], AnyHost, Run, NoBody => 200 Json<StoredRecoveryKeys>;
     /// Replaces the recovery key of a host's state partition and encrypted disks, and returns the
     /// new key.
     host_recovery_key_rotate(host): hosts Post "/hosts/{host}/recovery-key/rotate", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Json<HostRecoveryKey> [secret];
@@ -90,7 +95,8 @@ endpoints! {
     /// Chooses whether a host supports VMware Tools from its next boot.
     host_vmware_tools_set(host): hosts Put "/hosts/{host}/vmware-tools", [ClusterAdmin on Cluster], NamedHost, Run, Json<HostVmwareTools> => 200 Json<HostBoot>;
     /// Reboots or powers off a host after asking its guests to shut down. Guests that do not are
-    /// suspended, and resume afterwards.
+    /// suspended, and resume afterwards. If one cannot be suspended, the host stays in service. Its
+    /// health shows `stopping_guests` until the outcome is known, and `power_abandoned` in that case.
     host_power(host): hosts Post "/hosts/{host}/power", [ClusterAdmin on Cluster], NamedHost, Run, Json<PowerRequest> => 202 NoBody, FORCE_STOP;
     /// Predicts what would happen to a host's VMs if the host failed now.
     host_loss_get(host): hosts Get "/hosts/{host}/loss", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 Json<HostLoss>;

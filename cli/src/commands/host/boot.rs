@@ -8,7 +8,7 @@ use clap::Subcommand;
 
 use crate::args::CommaList;
 use crate::failure::Failure;
-use crate::output::{Details, Output, note, yes_no};
+use crate::output::{Details, Output, note, time, yes_no};
 use crate::terminal::RECOVERY_KEY;
 
 #[derive(Debug, Subcommand)]
@@ -17,7 +17,7 @@ pub(crate) enum Command {
     Rollback {
         /// Host name or ID
         host: Ref,
-        /// Continue even if a replicated pool becomes unavailable without this host
+        /// Continue even if the quorum or a pool is lost, or a guest loses power
         #[arg(long)]
         force: bool,
     },
@@ -28,10 +28,10 @@ pub(crate) enum Command {
     },
     /// Print the key that unlocks a host's encrypted disks without the TPM
     RecoveryKey {
-        /// Host name or ID
-        host: Ref,
+        /// Host name or ID; the host can be down or removed [default: list the keys of all hosts]
+        host: Option<Ref>,
         /// Replace the key first; the old key stops working
-        #[arg(long)]
+        #[arg(long, requires = "host")]
         rotate: bool,
     },
     /// Unlock a replicated pool's disks with the recovery key of their previous host
@@ -72,6 +72,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 true => client.host_rollback_force(&host).await?,
                 false => client.host_rollback(&host).await?,
             };
+            if !force {
+                super::await_power(client, &host).await?;
+            }
             output.object(
                 &update,
                 format!("host {host} is rebooting into {}", update.next),
@@ -81,7 +84,20 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let status = client.host_boot_get(&host).await?;
             output.object(&status, details(&status))
         }
-        Command::RecoveryKey { host, rotate } => {
+        Command::RecoveryKey { host: None, .. } => {
+            let keys = client.cluster_recovery_keys().await?.keys;
+            output.list(&keys, &["host", "recovery key", "stored"], |it| {
+                vec![
+                    it.name.to_string(),
+                    it.recovery_key.0.clone(),
+                    time(it.stored_at),
+                ]
+            })
+        }
+        Command::RecoveryKey {
+            host: Some(host),
+            rotate,
+        } => {
             let key = match rotate {
                 true => client.host_recovery_key_rotate(&host).await?,
                 false => client.host_recovery_key(&host).await?,

@@ -3,18 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::boot::{HostBoot, HostDisksUnlock, HostKernelSettings};
+use api::boot::{
+    HostBoot, HostDisksUnlock, HostKernelSettings, HostRecoveryKey, StoredRecoveryKeys,
+};
 use api::system::PowerAction;
 use api::{ApiError, ErrorCode};
 use boot_trust::luks::RecoveryKey;
-use hostd_state::State;
 use hostd_state::apply::level::LEVEL;
+use hostd_state::records::Feature;
+use hostd_state::transitions::encryption::EncryptionChange;
+use hostd_state::{Command, State};
 use hostd_sys::tasks::{spawn, spawn_blocking};
 
 use super::hosts::here;
 use crate::boot::{BootApi, cannot_roll_back, ceph, needs_reboot, nothing_staged, vm_upgrades};
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
+use crate::loops::Agreed;
 
 /// Long enough for a lease request to carry this host's level to the leader.
 const LEVEL_REPORTED_WITHIN: Duration = Duration::from_secs(10);
@@ -73,7 +78,7 @@ async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
     if let Some(blocker) = status.rollback_blocker {
         return Err(cannot_roll_back(blocker));
     }
-    super::replicated::permit_stop(&call, call.context.host, true).await?;
+    super::system::permit_power(&call).await?;
     // The cluster must not move to a level that the previous version cannot read.
     let cluster = call.context.cluster()?;
     let hold = cluster.hold_level();
@@ -94,15 +99,35 @@ async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
     if !matches!(audited, Ok(Ok(()))) {
         tracing::warn!("could not add the rollback to the audit log");
     }
-    call.context.system.power(PowerAction::Reboot).await?;
+    super::system::begin_power(&call, PowerAction::Reboot).await?;
     Reply::json(&update, None)
 }
 
 pub(super) async fn host_recovery_key(call: Call) -> Result<Reply, ApiError> {
+    let reference = call.reference("host")?;
+    let (stored, _) = call.look(|state| state.recovery_key(&reference).cloned())?;
+    if let Some(stored) = stored.filter(|it| Some(it.host) != call.context.host) {
+        let recovery_key = stored.recovery_key;
+        let change = EncryptionChange::RecoveryKeysRead(vec![recovery_key.clone()]);
+        record_reading(&call, stored.name.as_str(), change).await?;
+        return Reply::json(&HostRecoveryKey { recovery_key }, None);
+    }
     let host = here(&call)?;
     let key = run(&call, |boot, _| boot.recovery_key()).await?;
-    call.note(&host, "ok").await?;
+    record_reading(&call, &host, own_key_read(&call, &key)?).await?;
     Reply::json(&key, None)
+}
+
+pub(super) async fn cluster_recovery_keys(call: Call) -> Result<Reply, ApiError> {
+    let (keys, _) =
+        call.look(|state| state.has(Feature::KeyEscrow).then(|| state.recovery_keys()))?;
+    let keys = keys.ok_or_else(|| {
+        let message = "the cluster stores recovery keys only once all hosts are updated";
+        ApiError::new(ErrorCode::NotReady, message, "ask for the key of each host")
+    })?;
+    let read = keys.iter().map(|it| it.recovery_key.clone()).collect();
+    record_reading(&call, "all hosts", EncryptionChange::RecoveryKeysRead(read)).await?;
+    Reply::json(&StoredRecoveryKeys { keys }, None)
 }
 
 pub(super) async fn host_recovery_key_rotate(call: Call) -> Result<Reply, ApiError> {
@@ -111,7 +136,40 @@ pub(super) async fn host_recovery_key_rotate(call: Call) -> Result<Reply, ApiErr
     run(&call, |boot, _| boot.recovery_key()).await?;
     call.note(&host, "ok").await?;
     let key = run(&call, |boot, _| boot.rotate_recovery_key()).await?;
+    let (cluster, change) = (call.context.cluster()?, own_key_read(&call, &key)?);
+    // The caller must get the new key in any case. The host's reports store it later.
+    let stored = cluster.report(Command::Encryption { change });
+    if !matches!(tokio::time::timeout(AUDIT_WITHIN, stored).await, Ok(Ok(()))) {
+        tracing::warn!("could not store the new recovery key in the cluster yet");
+    }
     Reply::json(&key, None)
+}
+
+fn own_key_read(call: &Call, key: &HostRecoveryKey) -> Result<EncryptionChange, ApiError> {
+    Ok(EncryptionChange::RecoveryKeyStored {
+        host: call.context.host()?,
+        key: key.recovery_key.clone(),
+        is_read: true,
+    })
+}
+
+/// Audits that keys were read. Locked hosts can be the reason that there is no quorum, so without
+/// one the host's log has to do.
+async fn record_reading(
+    call: &Call,
+    object: &str,
+    change: EncryptionChange,
+) -> Result<(), ApiError> {
+    if !call.look(|state| state.has(Feature::KeyEscrow))?.0 {
+        return call.note(object, "ok").await;
+    }
+    match call.propose(object, Command::Encryption { change }).await {
+        Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+            tracing::warn!(object, caller = ?call.caller, "recovery keys were read without quorum");
+            Ok(())
+        }
+        recorded => recorded.map(drop),
+    }
 }
 
 pub(super) async fn host_disks_unlock(call: Call) -> Result<Reply, ApiError> {

@@ -358,6 +358,8 @@ fn of_encryption(change: &EncryptionChange) -> Vec<Subject> {
         | EncryptionChange::ServerRemoved
         | EncryptionChange::HostObserved(_)
         | EncryptionChange::Labelled(_)
+        | EncryptionChange::RecoveryKeyStored { .. }
+        | EncryptionChange::RecoveryKeysRead(_)
         | EncryptionChange::PoolPolicy { .. }
         | EncryptionChange::ProjectPolicy { .. } => vec![],
     }

@@ -1,4 +1,5 @@
-//! Which objects are encrypted, and their wrapped keys. The state never holds a plain key.
+//! Which objects are encrypted, and their wrapped keys. The only plain keys in the state are the
+//! recovery keys of hosts.
 //!
 //! A command only allocates a data key, because the state machine has no random numbers. A host
 //! then generates it and commits its label. Until then, nothing can read or write the object.
@@ -83,6 +84,9 @@ pub struct Tables {
     pub required_pools: BTreeSet<PoolId>,
     /// The projects that require encryption.
     pub required_projects: BTreeSet<ProjectId>,
+    /// The recovery keys of present and former hosts, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) recovery_keys: Vec<api::boot::StoredRecoveryKey>,
 }
 
 /// The second name of a volume in its pool, which a move within that pool needs. This function is

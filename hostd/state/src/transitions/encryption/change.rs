@@ -5,7 +5,7 @@ use api::events::{ChangeOp, Noun};
 use api::ids::{PoolId, ProjectId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use super::{cluster_keys, data_keys, policy};
+use super::{cluster_keys, data_keys, escrow, policy};
 use crate::records::encryption::{ClusterKeyRecord, KeyLabel};
 use crate::records::{Outcome, Refused};
 use crate::transitions::Step;
@@ -53,6 +53,17 @@ pub enum EncryptionChange {
         /// The label beside its files.
         label: KeyLabel,
     },
+    /// A host reports the recovery key of its disks.
+    RecoveryKeyStored {
+        /// The host.
+        host: api::ids::HostId,
+        /// Its present key.
+        key: api::users::Secret,
+        /// Whether an administrator is reading the key.
+        is_read: bool,
+    },
+    /// An administrator has read these recovery keys.
+    RecoveryKeysRead(Vec<api::users::Secret>),
     /// Sets the policy of a pool.
     PoolPolicy {
         /// The pool.
@@ -99,6 +110,10 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &EncryptionChange) -> Result<Ou
             alternate,
         } => data_keys::volume_found(step, *volume, label.as_ref(), *alternate)?,
         EncryptionChange::VmKeyFound { vm, label } => data_keys::vm_key_found(step, *vm, label)?,
+        EncryptionChange::RecoveryKeyStored { host, key, is_read } => {
+            escrow::store(step, *host, key, *is_read)?;
+        }
+        EncryptionChange::RecoveryKeysRead(keys) => escrow::read(step.state, keys),
         EncryptionChange::PoolPolicy { pool, required } => {
             return policy::set_for_pool(step, *pool, *required);
         }

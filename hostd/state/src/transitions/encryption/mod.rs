@@ -3,6 +3,7 @@
 mod change;
 mod cluster_keys;
 mod data_keys;
+mod escrow;
 mod policy;
 
 pub(crate) use self::change::apply;
