@@ -76,6 +76,16 @@ fn backups_expire_only_after_the_confirmation_and_the_report_shows_what_returned
     let mut create = lab.spawn("user create former --role admin --password-stdin");
     create.input("a long password\n").exits(0);
     lab.ok("token create leaked");
+    let robot = text(&lab.json("token create robot --role viewer")["secret"]);
+    let robot = |lab: &Lab, address: std::net::SocketAddr| {
+        let environment = [
+            ("LQX_TOKEN".to_owned(), robot.clone()),
+            ("LQX_ADDRESS".to_owned(), address.to_string()),
+        ];
+        let mut list = lab.spawn_with("vm list", std::process::Stdio::null(), &environment);
+        list.status()
+    };
+    assert_eq!(robot(&lab, lab.cluster.hosts[0].address), Some(0));
     with_passphrase(&lab, 0, "cluster backup old.backup");
     lab.ok(&format!("backup set {protected} --protected yes"));
     lab.ok("backup schedule set nightly --keep-last 30");
@@ -83,7 +93,7 @@ fn backups_expire_only_after_the_confirmation_and_the_report_shows_what_returned
     lab.ok("token delete leaked");
     lab.ok("volume create later --size 1M --pool nas");
 
-    let _host = restore(&mut lab);
+    let host = restore(&mut lab);
     assert!(eventually(|| lab.spawn("vm start web").status() == Some(0)));
     lab.ok("backup schedule run nightly");
     lab.ok("backup schedule run nightly");
@@ -100,7 +110,9 @@ fn backups_expire_only_after_the_confirmation_and_the_report_shows_what_returned
     let report = lab.answers(2, "cluster confirm-restore", "n");
     assert!(report.contains("former") && !report.contains("leaked") && !report.contains("fresh"));
 
+    assert_ne!(robot(&lab, host.address), Some(0));
     lab.prints(0, "cluster confirm-restore --yes", "resumed");
+    assert_eq!(robot(&lab, host.address), Some(0));
     lab.prints(0, "cluster confirm-restore", "no restore");
     assert!(eventually(|| !lab
         .ok("alerts")

@@ -33,6 +33,9 @@ pub fn caller(state: &State, secret: &Secret, now: Millis) -> Option<Caller> {
         return None;
     }
     let (token, user) = state.token_by_hash(&hash(secret).0, now)?;
+    if token.kind == api::users::TokenKind::Api && state.is_suspended_token(token.id.0) {
+        return None;
+    }
     Some(Caller::User {
         id: user.id,
         name: user.name.clone(),

@@ -361,6 +361,15 @@ async fn refused_by_policy(
             "create one with POST /api/v1/setup and the setup token shown on the host's console",
         );
     }
+    let cluster = context.cluster.as_ref();
+    if refusal.code == ErrorCode::Unauthenticated
+        && bearer(&parts.headers).is_some()
+        && cluster.is_some_and(|it| it.read(hostd_state::State::awaits_confirmation))
+    {
+        let hint = "sign in with a password; the API tokens of a restored backup work again after \
+                    `lqx cluster confirm-restore`";
+        return ApiError::new(refusal.code, refusal.message, hint);
+    }
     refusal
 }
 

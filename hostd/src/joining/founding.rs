@@ -127,6 +127,10 @@ impl Joining {
                 ..Meta::host(Millis::now())
             };
             let lost = state.found(host, &meta)?;
+            // Only a backup brings its own authority.
+            if authority.is_some() {
+                state.suspend_tokens();
+            }
             let written = files::found(&folder, host, &state, authority.as_ref());
             written.map_err(|error| internal(FAILED, &error))?;
             Ok::<_, ApiError>(lost)

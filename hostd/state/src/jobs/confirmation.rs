@@ -44,6 +44,19 @@ impl State {
         report.current_key.clone_from(&self.encryption.current);
         report
     }
+
+    /// Suspends the API tokens and join tokens of a state that was just founded from a backup.
+    pub fn suspend_tokens(&mut self) {
+        if let Some(restore) = &mut self.unconfirmed_restore {
+            restore.suspends_tokens = true;
+        }
+    }
+
+    /// Whether this API token or join token waits for the confirmation.
+    pub fn is_suspended_token(&self, id: Uuid) -> bool {
+        let restore = self.unconfirmed_restore.as_ref();
+        restore.is_some_and(|it| it.suspends_tokens && it.credentials.contains(&id))
+    }
 }
 
 /// Begins the suspension. A second recovery keeps the date of an unconfirmed one.
@@ -53,6 +66,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>, revision: u64) {
         Some(earlier) => (earlier.revision, earlier.configuration_at),
         None => (revision, state.audit().next_back().map(|it| it.at)),
     };
+    let suspends_tokens = (state.unconfirmed_restore.as_ref()).is_some_and(|it| it.suspends_tokens);
     let credentials = (state.users().map(|it| it.id.0))
         .chain(state.tokens().map(|it| it.id.0))
         .chain(state.join_tokens().map(|it| it.id.0))
@@ -73,6 +87,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>, revision: u64) {
         credentials,
         import_snapshots,
         deletions,
+        suspends_tokens,
     });
 }
 

@@ -116,6 +116,9 @@ pub(crate) struct Unconfirmed {
     pub(crate) import_snapshots: BTreeSet<String>,
     /// The images, pools and pool disks that it was deleting.
     pub(crate) deletions: BTreeSet<Uuid>,
+    /// Whether the state is from a backup, so that its tokens may have been revoked since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) suspends_tokens: bool,
 }
 
 /// A verification with what its worker needs.

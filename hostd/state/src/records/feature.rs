@@ -271,6 +271,8 @@ features! {
     AnswerFileExpiry = 8,
     /// The cluster stores the recovery keys of its hosts.
     KeyEscrow = 8,
+    /// The join tokens of a restored configuration wait for its confirmation.
+    SuspendedTokens = 8,
     /// Guests that ignore a cluster shutdown are suspended.
     ShutdownSuspends = 8,
 }

@@ -210,6 +210,15 @@ fn valid(step: &Step<'_>, hash: &Secret) -> Result<JoinTokenRecord, Refused> {
     let token = tokens.find(|token| token.hash == *hash);
     let token = token.filter(|token| token.uses_left > 0 && step.at < token.expires_at);
     let token = token.filter(|token| token.is_backed(step.state));
+    if step.state.has(Feature::SuspendedTokens)
+        && token.is_some_and(|it| step.state.is_suspended_token(it.id.0))
+    {
+        return Err(Refused::new(
+            ErrorCode::Unauthenticated,
+            "the join token is from a restored backup, and waits for the restore's confirmation",
+            "create a new token, or join without a token and approve the host",
+        ));
+    }
     token.cloned().ok_or_else(|| {
         Refused::new(
             ErrorCode::Unauthenticated,
