@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::schema::ToSchema;
 use crate::units::Mib;
 
+/// The name of the weakness of a host that has SMT but no core scheduling.
+pub const SHARED_CORES: &str = "shared_cores";
+
 /// How a host runs its CPUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -42,6 +45,10 @@ pub enum PowerPolicy {
 pub struct HostPerformance {
     /// The stored policy.
     pub policy: CpuPolicy,
+    /// Whether different VMs can run on the threads of one core: SMT is active, and core scheduling
+    /// is off or the kernel lacks it.
+    #[serde(default)]
+    pub shares_cores: bool,
     /// The kernel's frequency governors in use. Empty if it cannot control the frequency.
     pub governors: Vec<String>,
     /// Absent if the kernel's counters cannot be read.

@@ -71,7 +71,7 @@ pub fn weaknesses(roots: &Roots) -> Vec<CpuWeakness> {
             open,
         })
     });
-    let mut weaknesses: Vec<_> = weaknesses.collect();
+    let mut weaknesses: Vec<_> = (weaknesses.chain(super::performance::weakness(roots))).collect();
     weaknesses.sort_by(|one, other| one.name.cmp(&other.name));
     weaknesses
 }

@@ -8,7 +8,8 @@ use std::sync::Mutex;
 use std::{fs, io};
 
 use api::host_performance::{CpuPolicy, HostPerformance, PowerPolicy};
-use hostd_sys::jail::SHARED_CORES;
+use api::hosts::CpuWeakness;
+use hostd_sys::jail::{SHARED_CORES, has_core_scheduling};
 use hostd_sys::lock;
 use tracing::warn;
 
@@ -61,12 +62,28 @@ impl Performance {
     /// The policy, and what the kernel reports.
     pub fn status(&self) -> HostPerformance {
         let governors = domains(&self.roots).map(|it| text(it.join("scaling_governor")));
+        let policy = *lock(&self.policy);
         HostPerformance {
-            policy: *lock(&self.policy),
+            policy,
+            shares_cores: has_threads(&self.roots)
+                && !(policy.core_scheduling && has_core_scheduling()),
             governors: Vec::from_iter(BTreeSet::from_iter(governors)),
             overhead: meter::overhead(&self.roots).ok(),
         }
     }
+}
+
+/// The weakness of a host that cannot keep VMs off the threads of one core.
+pub(super) fn weakness(roots: &Roots) -> Option<CpuWeakness> {
+    (is_appliance() && has_threads(roots) && !has_core_scheduling()).then(|| CpuWeakness {
+        name: api::host_performance::SHARED_CORES.to_owned(),
+        answer: "SMT is active, and the kernel lacks core scheduling".to_owned(),
+        open: true,
+    })
+}
+
+fn has_threads(roots: &Roots) -> bool {
+    text(roots.sys.join("devices/system/cpu/smt/active")) == "1"
 }
 
 fn store(file: &Path, policy: CpuPolicy) -> Result<(), ConfigError> {

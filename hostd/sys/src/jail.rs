@@ -451,6 +451,14 @@ fn own_cores() -> Result<(), EnterError> {
     }
 }
 
+/// Whether the kernel has core scheduling, and the CPUs have threads to apply it to.
+pub fn has_core_scheduling() -> bool {
+    let [get, scope] = [libc::PR_SCHED_CORE_GET, libc::PR_SCHED_CORE_SCOPE_THREAD].map(i64::from);
+    let mut cookie = 0_u64;
+    // SAFETY: the kernel writes one `u64` through the pointer, and `cookie` outlives the call.
+    unsafe { libc::prctl(libc::PR_SCHED_CORE, get, 0_u64, scope, &raw mut cookie) == 0 }
+}
+
 /// What a child sees in `/proc`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Processes {

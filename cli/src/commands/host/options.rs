@@ -70,7 +70,10 @@ pub(super) async fn performance(
         true => details.add("Governor", "none; the firmware controls the frequency"),
         false => details.joined("Governor", &status.governors),
     };
-    details.add("Core scheduling", yes_no(policy.core_scheduling));
+    match policy.core_scheduling && status.shares_cores {
+        true => details.add("Core scheduling", "no; the kernel lacks it"),
+        false => details.add("Core scheduling", yes_no(policy.core_scheduling)),
+    };
     output.object(&status, details)
 }
 
