@@ -16,8 +16,13 @@ pub const REQUESTS_MAX: usize = 1000;
 /// The operations that can have an effect that needs consent.
 pub const GUARDED: &[&str] = &[
     "backup_schedule_update",
+    "network_sharing_set",
+    "network_update",
     "project_move",
     "vm_apply",
+    "vm_backup_restore",
+    "vm_backup_restore_mapped",
+    "vm_cloud_init_set",
     "vm_disk_add",
     "vm_pci_add",
     "vm_snapshot_restore",
@@ -102,7 +107,7 @@ pub struct PlannedRefusal {
 pub struct Effect {
     /// Type.
     pub kind: EffectKind,
-    /// ID of the VM or volume.
+    /// ID of the VM, volume or network.
     pub object: Uuid,
     /// The effect in words.
     pub message: String,

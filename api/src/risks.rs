@@ -23,6 +23,38 @@ pub enum RiskKind {
     NoAgent,
     /// The VM has changes that wait for its next start.
     PendingChanges,
+    /// The VM has both encrypted and unencrypted disks.
+    PlainDisk,
+    /// A NIC on the management network can impersonate its servers, and reach the hosts' storage.
+    StorageAccess,
+}
+
+/// A type of risk of the whole cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ClusterRiskKind {
+    /// No webhook and no mail server is set.
+    NoAlertReceiver,
+    /// A backup target is on the server of a pool.
+    TargetBesidePool,
+    /// A host has SMT, but no core scheduling.
+    SharedCores,
+    /// A management network is shared with other projects.
+    SharedManagementNetwork,
+    /// Users who were granted access to projects or VMs can view everything.
+    WideAccess,
+}
+
+/// A risk of the whole cluster. It disappears when its cause does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterRisk {
+    /// Type.
+    pub kind: ClusterRiskKind,
+    /// The finding in words.
+    pub message: String,
+    /// What removes the risk.
+    pub remedy: String,
 }
 
 /// A risk of one VM. It disappears when its cause does.

@@ -272,3 +272,14 @@ fn a_dry_run_needs_the_rights_of_the_request() {
         assert!(!text.contains("would be deleted"), "{text}");
     }
 }
+
+#[test]
+fn a_restore_in_place_ends_ha_only_with_consent() {
+    let lab = with_nas(3);
+    add_target(&lab, 0, "nas.invalid:/backups");
+    lab.prints(0, "risks cluster", "same server as pool `nas`");
+    lab.ok(&format!("vm create db {SMALL}"));
+    let restore = format!("backup restore {} --in-place", back_up(&lab, "db"));
+    lab.prints(1, &format!("{restore} --local"), "no longer fail over");
+    lab.ok(&restore);
+}

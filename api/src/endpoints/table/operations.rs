@@ -15,7 +15,7 @@ use crate::install::{InstallRequest, InstallStatus};
 use crate::joining::{JoinStart, JoinStatus};
 use crate::monitoring::{Alert, History, StorageCapacity, Webhook, WebhookSet};
 use crate::recovery::{BackupCreate, Founded, Recovery, RestoreCheck, RestoreReport};
-use crate::risks::{CapacityForecast, Risk, RiskUpdate};
+use crate::risks::{CapacityForecast, ClusterRisk, Risk, RiskUpdate};
 use crate::sensors::HostSensors;
 use crate::syslog::{Syslog, SyslogSettings};
 use crate::system::{LogLine, NetworkSettings, PowerRequest, System};
@@ -104,6 +104,8 @@ endpoints! {
     host_support_bundle_get(..): monitoring Get "/hosts/{host}/support-bundle", [ClusterAdmin on Cluster], NamedHost, Run, NoBody => 200 Octets;
     /// Lists the risks of the VMs that the caller can view, including dismissed risks.
     risk_list(): monitoring Get "/risks", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Risk>;
+    /// Lists the risks of the cluster itself.
+    cluster_risk_list(): monitoring Get "/cluster/risks", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<ClusterRisk>;
     /// Dismisses types of risk for a VM, or reports them again. Idempotent.
     vm_risk_update(vm): monitoring Patch "/vms/{vm}/risks", [VmConfigure on Vm], AnyHost, Run, Json<RiskUpdate> => 204 NoBody;
     /// Estimates when each pool and each host's local storage will be full, soonest first.

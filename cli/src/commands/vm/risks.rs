@@ -24,7 +24,7 @@ use crate::{size, terminal, waiting};
 const FULL_WITHIN_DAYS: u64 = 30;
 
 choices! {
-    Kind => RiskKind { NoBackup, NoHa, OldSnapshots, LargeSnapshots, NoAgent, PendingChanges, }
+    Kind => RiskKind { NoBackup, NoHa, OldSnapshots, LargeSnapshots, NoAgent, PendingChanges, PlainDisk, StorageAccess, }
 }
 
 #[derive(Debug, Args)]
@@ -42,12 +42,14 @@ pub(crate) struct Risks {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List the risks of the cluster itself, with their remedies
+    Cluster,
     /// Show the growth of each pool, and the estimated days until it is full
     Pools,
     /// Apply the remedy for a risk to the selected VMs that have it
     ///
     /// The remedies back up the VM, turn on HA, delete the listed snapshots, insert the guest tools
-    /// CD, or reboot the VM to apply pending changes.
+    /// CD, reboot the VM to apply pending changes, or encrypt its remaining disks.
     Fix(Fix),
     /// Stop listing a risk for the selected VMs
     Dismiss(Subject),
@@ -82,6 +84,7 @@ struct Fix {
 pub(crate) async fn run(client: &Client, options: Risks, output: Output) -> Result<(), Failure> {
     let (subject, dismisses) = match options.command {
         None => return list(client, options.risk, options.dismissed, output).await,
+        Some(Command::Cluster) => return cluster(client, output).await,
         Some(Command::Pools) => return pools(client, output).await,
         Some(Command::Fix(fix)) => return fix.run(client, output).await,
         Some(Command::Dismiss(subject)) => (subject, true),
@@ -132,6 +135,9 @@ async fn list(
         vec![word(&it.kind).replace('_', "-"), vm, it.message.clone()]
     })?;
     if output.0 == Format::Table && kind.is_none() && !dismissed {
+        for risk in if_permitted(client.cluster_risk_list().await)?.items {
+            note(&format!("cluster: {}; {}", risk.message, risk.remedy));
+        }
         for storage in if_permitted(client.capacity_forecast_list().await)?.items {
             if let Some(days @ ..=FULL_WITHIN_DAYS) = storage.days_until_full {
                 let name = storage.name;
@@ -142,6 +148,17 @@ async fn list(
         }
     }
     Ok(())
+}
+
+async fn cluster(client: &Client, output: Output) -> Result<(), Failure> {
+    let risks = client.cluster_risk_list().await?.items;
+    output.list(&risks, &["risk", "message", "remedy"], |it| {
+        vec![
+            word(&it.kind).replace('_', "-"),
+            it.message.clone(),
+            it.remedy.clone(),
+        ]
+    })
 }
 
 async fn pools(client: &Client, output: Output) -> Result<(), Failure> {
@@ -174,6 +191,7 @@ impl Fix {
                 Kind::NoHa => "turn on HA".to_owned(),
                 Kind::NoAgent => "insert the guest tools CD".to_owned(),
                 Kind::PendingChanges => "reboot".to_owned(),
+                Kind::PlainDisk => "encrypt its unencrypted disks".to_owned(),
                 _ if risk.snapshots.is_empty() => continue,
                 _ => format!("permanently delete snapshots {}", joined(&risk.snapshots)),
             };
@@ -239,6 +257,26 @@ impl Fix {
                     ));
                 };
                 super::guest::insert_tools(client, &vm, Some(drive)).await?;
+            }
+            // Filtering would cut off a VM that is the gateway or the storage server.
+            Kind::StorageAccess => {
+                let remedy = "run `lqx vm nic security VM MAC --anti-spoofing on`, unless the VM \
+                              is the gateway or a storage server";
+                return Err(Failure::Ended(remedy.to_owned()));
+            }
+            Kind::PlainDisk => {
+                for disk in client.vm_get(&vm).await?.disks {
+                    let volume = client.volume_get(disk.volume).await?;
+                    if !volume.encrypted && !disk.read_only {
+                        let request = VolumeMove {
+                            pool: volume.pool.map(|it| Ref::Id(it.0)),
+                            drop_snapshots: false,
+                            encrypted: Some(true),
+                            rekey: false,
+                        };
+                        finish(client.volume_move(disk.volume, &request).await?.task).await?;
+                    }
+                }
             }
             // A guest that ignores the request is not powered off.
             Kind::PendingChanges => {

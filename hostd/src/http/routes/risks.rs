@@ -20,6 +20,10 @@ pub(super) async fn risk_list(call: Call) -> Result<Reply, ApiError> {
     })
 }
 
+pub(super) async fn cluster_risk_list(call: Call) -> Result<Reply, ApiError> {
+    call.list(hostd_state::State::cluster_risks)
+}
+
 pub(super) async fn vm_risk_update(call: Call) -> Result<Reply, ApiError> {
     let ((vm, object), update) = (vms::target(&call)?, call.body()?);
     let change = Box::new(Edit::Risks { vm, update });

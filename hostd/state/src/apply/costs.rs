@@ -31,17 +31,30 @@ impl Command {
                     || update.passthrough.is_some()
                     || update.tags.is_some()
                     || update.machine.is_some()
+                    || update.enroll_2023_certificates.is_some()
             }
             Self::VmPlug { change, .. } => {
                 matches!(change, VmChange::AddDisk(_) | VmChange::AddPci(_))
             }
             Self::VmSnapshot { act, .. } => *act == SnapshotAct::Revert,
             Self::Edit { change } => {
-                matches!(**change, Edit::VmApply(_) | Edit::SnapshotRevert { .. })
+                matches!(
+                    **change,
+                    Edit::VmApply(_) | Edit::SnapshotRevert { .. } | Edit::Network { .. }
+                )
             }
-            Self::Backup { change } => matches!(**change, BackupChange::ScheduleUpdate { .. }),
-            Self::Project { change } => matches!(change, ProjectChange::Move { .. }),
-            Self::VolumeMove { .. } => true,
+            Self::Backup { change } => match &**change {
+                BackupChange::ScheduleUpdate { .. } => true,
+                BackupChange::Restore { spec, .. } => spec.in_place,
+                _ => false,
+            },
+            Self::Project { change } => {
+                matches!(
+                    change,
+                    ProjectChange::Move { .. } | ProjectChange::Share { .. }
+                )
+            }
+            Self::VolumeMove { .. } | Self::VmCloudInitSet { .. } => true,
             _ => false,
         }
     }
@@ -71,7 +84,7 @@ pub(super) fn guard(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Resu
     }
 }
 
-/// Carries out a command, and the moves and reconfigurations that it begins.
+/// Carries out a command, and the moves, reconfigurations and restores that it begins.
 fn rehearse(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), Refused> {
     scope::scoped(step, meta, command, |step| {
         let outcome = step.carry_out(command)?;
@@ -92,6 +105,22 @@ fn rehearse(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), R
     {
         volume.pool = moving.to;
         step.put_volume(volume);
+    }
+    if let Command::Backup { change } = command
+        && let BackupChange::Restore {
+            backup, ids, spec, ..
+        } = &**change
+        && let Some(backup) = step.state.backup(*backup).filter(|_| spec.in_place)
+        && let Some(mut vm) = step.state.vm(backup.vm).cloned()
+    {
+        let restored = ids
+            .volumes
+            .iter()
+            .filter(|it| step.state.volume(it.0).is_some());
+        for (disk, (volume, _)) in vm.disks.iter_mut().zip(restored) {
+            disk.volume = *volume;
+        }
+        step.put_vm(vm);
     }
     Ok(())
 }
@@ -121,6 +150,16 @@ fn effects(before: &State, after: &State, since: u64) -> Vec<Effect> {
             .is_some_and(|old| old.phase != new.phase)
         {
             found.deleted(new.id.0, format!("volume `{}` ({})", new.name, new.size));
+        }
+    }
+    for network in after.networks() {
+        let was_exposed = (before.network(network.id)).is_some_and(|it| before.exposes_hosts(it));
+        if after.exposes_hosts(network) && !was_exposed {
+            let message = format!(
+                "the VMs of all projects could reach the hosts through network `{}`",
+                network.name
+            );
+            found.add(EffectKind::Exposes, network.id.0, message, true);
         }
     }
     found.all
@@ -259,11 +298,25 @@ impl Found<'_> {
 
     fn dangers(&mut self, old: &VmRecord, new: &VmRecord) {
         let next_machine = |vm: &VmRecord| vm.next_machine.unwrap_or(vm.machine_type());
-        let has_sealed = old.tpm && new.tpm && old.generation > 0;
-        if has_sealed && next_machine(new) > next_machine(old) {
+        let measured = |vm: &VmRecord| (next_machine(vm), vm.enroll_2023_certificates);
+        // A revert also takes the TPM and the guest's disks back.
+        let has_run = old.generation > 0 && new.snapshots.work.is_none();
+        if has_run && old.tpm && new.tpm && measured(new) != measured(old) {
             let message = format!(
-                "the TPM of VM `{}` would measure other firmware, so BitLocker would ask for its \
-                 recovery key",
+                "the TPM of VM `{}` would measure other firmware or certificates, so BitLocker \
+                 would ask for its recovery key",
+                new.name
+            );
+            self.add(EffectKind::Endangers, new.id.0, message, true);
+        }
+        if let (Some(former), Some(now)) = (old.cloud_init_record(), new.cloud_init_record())
+            && has_run
+            && now.config.user_data.is_some()
+            && now.config.user_data == former.config.user_data
+            && now.revision != former.revision
+        {
+            let message = format!(
+                "cloud-init would run the unchanged user data of VM `{}` again at its next boot",
                 new.name
             );
             self.add(EffectKind::Endangers, new.id.0, message, true);

@@ -5,6 +5,7 @@
 //! small example.
 
 pub mod backups;
+mod cluster_risks;
 pub mod cluster_update;
 pub(crate) mod confirmation;
 pub mod exports;

@@ -8,9 +8,10 @@ use api::risks::{Risk, RiskKind};
 use api::units::{Bytes, Millis};
 use api::vms::VmPhase;
 
+use crate::records::backups::BackupRecord;
 use crate::records::schedules::Lifetime;
 use crate::records::space::{DAY_MS, bytes};
-use crate::records::vms::snapshots::SnapshotRecord;
+use crate::records::vms::snapshots::{SnapshotRecord, written};
 use crate::records::{State, VmRecord};
 
 /// A weekly schedule has a day to finish.
@@ -31,12 +32,14 @@ impl State {
         lacks_agent: &dyn Fn(VmId) -> bool,
         now: Millis,
     ) -> Vec<Risk> {
-        let mut newest = BTreeMap::<VmId, u64>::new();
+        let mut newest = BTreeMap::<VmId, &BackupRecord>::new();
         // A backup that is dated in the future must not hide that later ones are missing.
         for backup in (self.backups()).filter(|it| it.created_at.0 <= now.0 + DAY_MS) {
             if backup.is_intact() && self.site_of_target(backup.target).is_none() {
-                let at = newest.entry(backup.vm).or_default();
-                *at = backup.created_at.0.max(*at);
+                let known = newest.entry(backup.vm).or_insert(backup);
+                if known.created_at < backup.created_at {
+                    *known = backup;
+                }
             }
         }
         let mut scheduled = BTreeSet::new();
@@ -46,7 +49,6 @@ impl State {
         let mut all = Vec::new();
         // A standby is a copy of a VM that another site protects.
         for vm in vms.iter().filter(|vm| self.is_schedulable(vm)) {
-            let days = (newest.get(&vm.id)).map(|at| now.0.saturating_sub(*at) / DAY_MS);
             let unprotected = vm.is_up().then(|| self.unprotected(vm)).flatten();
             let has_booted = vm.phase == VmPhase::Running
                 && (self.started_at(vm.id)).is_none_or(|at| at.0 + AGENT_WITHIN_MS <= now.0);
@@ -54,7 +56,12 @@ impl State {
                 "no guest agent responds, so snapshots and backups are only crash-consistent".into()
             });
             let plain = |message: Option<String>| message.map(|it| (it, Vec::new()));
-            let backup = no_backup(vm, days, scheduled.contains(&vm.id));
+            let backup = no_backup(
+                vm,
+                newest.get(&vm.id).copied(),
+                now,
+                scheduled.contains(&vm.id),
+            );
             for (kind, finding) in [
                 (RiskKind::NoBackup, plain(backup)),
                 (RiskKind::NoHa, plain(unprotected)),
@@ -62,6 +69,8 @@ impl State {
                 (RiskKind::LargeSnapshots, self.large_snapshots(vm)),
                 (RiskKind::NoAgent, plain(silent)),
                 (RiskKind::PendingChanges, plain(self.pending_risk(vm))),
+                (RiskKind::PlainDisk, plain(self.plain_disk(vm))),
+                (RiskKind::StorageAccess, plain(self.storage_exposure(vm))),
             ] {
                 if let Some((message, snapshots)) = finding {
                     let project = self.vms.project(vm.id.0);
@@ -94,6 +103,15 @@ impl State {
         })
     }
 
+    fn plain_disk(&self, vm: &VmRecord) -> Option<String> {
+        written(vm).find(|it| self.is_encrypted(*it))?;
+        let plain = self.volume(written(vm).find(|it| !self.is_encrypted(*it))?)?;
+        Some(format!(
+            "disk `{}` is not encrypted, unlike others",
+            plain.name
+        ))
+    }
+
     fn pending_risk(&self, vm: &VmRecord) -> Option<String> {
         let pending = self.pending_view(vm);
         let waiting = || "changes wait for the VM's next start".to_owned();
@@ -102,15 +120,22 @@ impl State {
     }
 }
 
-fn no_backup(vm: &VmRecord, days: Option<u64>, is_scheduled: bool) -> Option<String> {
+fn no_backup(
+    vm: &VmRecord,
+    last: Option<&BackupRecord>,
+    now: Millis,
+    is_scheduled: bool,
+) -> Option<String> {
+    let days = last.map(|it| now.0.saturating_sub(it.created_at.0) / DAY_MS);
     let found = match days {
         _ if vm.disks.is_empty() => return None,
         Some(..BACKUP_DAYS_MAX) => {
-            let folder = vm.folders.first()?;
-            return Some(format!(
-                "no backup contains the shared folder `{}`",
-                folder.tag
-            ));
+            let last = last?;
+            let folder = vm
+                .folders
+                .iter()
+                .find(|it| !last.contains_folder(&it.tag))?;
+            format!("the last backup lacks the shared folder `{}`", folder.tag)
         }
         Some(days) => format!("the last backup is {days} days old"),
         None => "the VM has no backup".to_owned(),

@@ -15,6 +15,7 @@ mod clone_host_loss;
 mod cluster_update;
 mod common;
 mod conflicts;
+mod consent;
 mod copies;
 mod cpu;
 mod datastore;

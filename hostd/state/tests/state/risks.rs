@@ -133,3 +133,25 @@ fn the_forecast_follows_daily_growth_and_survives_a_wrong_clock() {
     world.ok(measured(Storage::Pool(NAS), 50, 0));
     assert_eq!(days(&world), Some(25));
 }
+
+#[test]
+fn the_cluster_lists_its_own_risks_until_their_causes_are_gone() {
+    use api::risks::ClusterRiskKind::{NoAlertReceiver, SharedCores};
+    let kinds =
+        |world: &World| Vec::from_iter(world.state.cluster_risks().iter().map(|it| it.kind));
+    let mut world = world();
+    assert_eq!(kinds(&world), [NoAlertReceiver]);
+
+    let weak = |weaknesses| Command::HostWeaknesses {
+        host: HOST,
+        weaknesses,
+    };
+    world.ok(weak(vec![api::hosts::CpuWeakness {
+        name: api::host_performance::SHARED_CORES.to_owned(),
+        answer: String::new(),
+        open: true,
+    }]));
+    assert_eq!(kinds(&world), [NoAlertReceiver, SharedCores]);
+    world.ok(weak(Vec::new()));
+    assert_eq!(kinds(&world), [NoAlertReceiver]);
+}
