@@ -18,7 +18,7 @@ pub(super) fn alerts(state: &State) -> impl Iterator<Item = Alert> {
             && volumes.any(|it| state.is_shared(it))
     };
     let unprotected = summary(state, "would not restart on another host", |vm| {
-        expects_failover(vm).then(|| state.unprotected(vm))?
+        expects_failover(vm).then(|| state.disqualified(vm))?
     });
     let misplaced = summary(state, "violates a placement rule", |vm| state.misplaced(vm));
     let failover = "remove the cause, or accept it with `lqx vm set --on-host-loss stay`";

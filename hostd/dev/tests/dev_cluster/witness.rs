@@ -54,6 +54,8 @@ async fn settle(cluster: &DevCluster) -> Result<()> {
         ensure!(!image.copies.is_empty(), "no second copy: {image:?}");
         let pool = api.pool_get("nas").await?;
         ensure!(pool.phase == PoolPhase::Ready, "{pool:?}");
+        let cause = api.vm_get("web").await?.unprotected;
+        ensure!(cause.is_none(), "{cause:?}");
         Ok(())
     })
     .await
@@ -64,7 +66,7 @@ async fn runs_on(api: &Client, host: &str) -> Result<Vm> {
     retry(async || {
         let vm = api.vm_get("web").await?;
         ensure!(vm.host == host && vm.phase == VmPhase::Running, "{vm:?}");
-        ensure!(vm.unprotected.is_none(), "{vm:?}");
+        ensure!(vm.leased, "{vm:?}");
         Ok(vm)
     })
     .await

@@ -98,6 +98,12 @@ impl ImageRecord {
         })
     }
 
+    /// The image's own host, and those with a complete copy.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = HostId> {
+        let copies = self.copies.iter().filter(|it| *it.1 == ImageCopy::Ready);
+        copies.map(|(host, _)| *host).chain([self.host])
+    }
+
     /// It is on the host, or can be brought there.
     pub(crate) fn reaches(&self, state: &State, host: HostId) -> Result<(), Refused> {
         // A copy that is still to come has to come from somewhere.
@@ -110,11 +116,8 @@ impl ImageRecord {
                 "wait until the image is ready, or upload it to this host",
             ));
         }
-        let copies = self.copies.iter();
-        let copies = copies.filter(|(_, copy)| **copy == ImageCopy::Ready);
-        let mut holders = copies.map(|(host, _)| *host).chain([self.host]);
         let up = |host: HostId| state.host(host).is_some_and(HostRecord::is_up);
-        if holders.any(up) {
+        if self.holders().any(up) {
             return Ok(());
         }
         Err(Refused::not_ready(

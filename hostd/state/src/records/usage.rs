@@ -1,6 +1,7 @@
 //! Who uses what, kept beside the tables so that nobody has to search them. Derived: a snapshot does not hold it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 
 use api::ids::{HostId, ImageId, NetworkId, TaskId, VmId, VolumeId};
 use api::names::Name;
@@ -53,7 +54,27 @@ pub struct Usage {
     pub(crate) resource_pools: PoolUsage,
     /// The tasks that have ended, those first that did first.
     pub(crate) ended_tasks: BTreeSet<(Millis, TaskId)>,
+    pub(crate) forecasts: Forecasts,
 }
+
+/// Caches, by host and revision, the VMs that a host's loss would strand. No decision reads it.
+#[derive(Debug, Default)]
+pub(crate) struct Forecasts(pub(crate) Mutex<BTreeMap<HostId, (u64, Stranded)>>);
+pub(crate) type Stranded = BTreeMap<VmId, String>;
+
+impl Clone for Forecasts {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl PartialEq for Forecasts {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Forecasts {}
 
 /// What VMs of a host have, or would have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -145,6 +166,7 @@ impl Usage {
             let devices = (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics);
             (devices, &vm.affinity, vm.retained(), vm.snapshots.planned())
         }
+        self.forecasts = Forecasts::default();
         self.resource_pools.change(old, new);
         self.nodes.change(old, new);
         let same = old.map(uses) == new.map(uses);

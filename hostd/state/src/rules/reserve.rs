@@ -25,11 +25,19 @@ pub(crate) const LEFT_MIN: usize = 2;
 pub(crate) struct Room {
     pub(crate) host: HostId,
     /// MiB that are not promised yet.
-    free: Charge,
+    pub(crate) free: Charge,
     /// MiB that would be left if all its VMs ran: of RAM, and of RAM plus the tier.
-    spare: [i128; 2],
+    pub(crate) spare: [i128; 2],
     /// MiB that its VMs need elsewhere when it is lost.
     needs: Charge,
+}
+
+impl Room {
+    pub(crate) fn take(&mut self, needs: Charge) {
+        self.free = self.free - needs;
+        self.spare[0] -= i128::from(needs.ram);
+        self.spare[1] -= i128::from(needs.total);
+    }
 }
 
 impl State {
@@ -196,11 +204,11 @@ fn is_roomy(state: &State, lost: usize, coming: Option<&VmRecord>) -> bool {
     state.hosts().filter(has_enough).take(lost + 1).count() > lost
 }
 
-fn needed(state: &State, vm: &VmRecord) -> Charge {
+pub(crate) fn needed(state: &State, vm: &VmRecord) -> Charge {
     state.guest_charge(vm, vm.memory) + Charge::resident(memory::VM_OVERHEAD)
 }
 
-fn rooms(state: &State) -> Vec<Room> {
+pub(crate) fn rooms(state: &State) -> Vec<Room> {
     let serving = state.hosts().filter(|host| {
         let serves = placement::serves(host).is_ok();
         serves && host.inventory.kvm
@@ -249,9 +257,7 @@ fn fit(
         let Some(room) = fitting.max_by_key(|room| room.spare[0].min(room.spare[1])) else {
             return Err(no_room(state, vm, coming, &gone));
         };
-        room.free = room.free - needs;
-        room.spare[0] -= i128::from(needs.ram);
-        room.spare[1] -= i128::from(needs.total);
+        room.take(needs);
     }
     Ok(())
 }

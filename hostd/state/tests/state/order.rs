@@ -1,11 +1,13 @@
 //! VMs that come up by themselves: which of them first, and which wait for others.
 
+use api::affinity::Affinity;
 use api::failover::RestartPriority::{self, High, Low, Normal};
 use api::ids::{HostId, VmId};
 use api::names::Ref;
 use api::units::Mib;
 use api::vms::{VmCreate, VmExit, VmPhase, VmUpdate};
 use expect_test::expect;
+use hostd_state::transitions::hosts::suspensions::SuspensionChange;
 use hostd_state::transitions::vms::order::PATIENCE;
 use hostd_state::{Command, Report, VmReport, Want};
 use uuid::Uuid;
@@ -68,6 +70,69 @@ fn priority(vm: VmId, priority: RestartPriority) -> Command {
     update(vm, change)
 }
 
+/// The VMs of the first host that are shown as protected. Exactly these must fail over.
+fn protected_on_alpha(world: &World) -> Vec<VmId> {
+    let state = &world.state;
+    let shown = (state.vms()).filter(|it| it.host == HOST && state.unprotected(it).is_none());
+    let shown = Vec::from_iter(shown.map(|it| it.id));
+    let loss = state.host_loss(HOST, true, world.at).unwrap().vms;
+    let moved = loss.iter().filter(|it| it.on.is_some()).map(|it| it.vm);
+    assert_eq!(shown, Vec::from_iter(moved));
+    shown
+}
+
+#[test]
+fn protection_needs_another_host_with_the_images_and_a_quorum() {
+    let mut world = three_hosts();
+    runs(&mut world, vm(0), spec(0, HOST, 128));
+    let cause = |world: &World| world.state.unprotected(world.vm(vm(0))).unwrap();
+    assert_eq!(protected_on_alpha(&world), []);
+    assert!(cause(&world).contains("only its own host has image"));
+
+    runs(&mut world, vm(1), spec(1, BETA, 128));
+    assert_eq!(protected_on_alpha(&world), [vm(0)]);
+
+    world.ok(Command::HostSilent { host: GAMMA });
+    assert!(cause(&world).contains("no quorum"));
+    world.ok(Command::HostHeard { host: GAMMA });
+
+    let change = SuspensionChange::Begin {
+        id: Uuid::from_u128(1),
+        host: HOST,
+        seconds: 60,
+    };
+    world.ok(Command::FailoverSuspension { change });
+    assert!(cause(&world).contains("suspended"));
+}
+
+#[test]
+fn protection_follows_strict_placement_rules() {
+    let (apart, together) = (Some(name("db")), Some(name("app")));
+    let mut world = three_hosts();
+    world.ok(Command::ReserveSet { hosts: 0 });
+    for (number, host, memory, apart, together) in [
+        (0, HOST, 128, apart.clone(), None),
+        (1, BETA, 700, apart.clone(), None),
+        (2, GAMMA, 700, apart, None),
+        // The other hosts have room for one each, but the second must follow the first.
+        (3, HOST, 450, None, together.clone()),
+        (4, HOST, 450, None, together),
+    ] {
+        let affinity = Affinity {
+            apart,
+            together,
+            zone: None,
+            strict: true,
+        };
+        let spec = VmCreate {
+            affinity,
+            ..spec(number, host, memory)
+        };
+        runs(&mut world, vm(number), spec);
+    }
+    assert_eq!(protected_on_alpha(&world), [vm(3)]);
+}
+
 #[test]
 fn where_there_is_not_room_for_all_the_higher_priority_has_it() {
     let mut world = three_hosts();
@@ -81,6 +146,7 @@ fn where_there_is_not_room_for_all_the_higher_priority_has_it() {
         };
         runs(&mut world, vm(number), spec);
     }
+    assert_eq!(protected_on_alpha(&world), [vm(2)]);
     world.ok(lost(HOST));
     assert_eq!(world.vm(vm(2)).host, GAMMA);
     assert!(world.vm(vm(0)).is_stranded() && world.vm(vm(1)).is_stranded());

@@ -172,12 +172,12 @@ proptest! {
             let silent: Vec<_> = different.difference(&told).collect();
             prop_assert!(silent.is_empty(), "{:?} changed {:?} silently", command, silent);
         }
-        // A VM that is shown as protected fails over, unless no other host can take it.
-        for vm in world.state.vms().filter(|it| it.is_up() && world.state.unprotected(it).is_none()) {
+        // A VM that is shown as protected fails over, unless it is being stopped.
+        let runs = world.state.vms().filter(|it| it.is_up() && it.intent != api::vms::VmIntent::Stopped);
+        for vm in runs.filter(|it| world.state.unprotected(it).is_none()) {
             let loss = world.state.host_loss(vm.host, true, world.at).unwrap();
             let why = loss.vms.into_iter().find(|it| it.vm == vm.id).unwrap().why;
-            let is_own_fault = |why: &String| why.contains("is bound to") || why.contains("HA protection");
-            prop_assert!(!why.as_ref().is_some_and(is_own_fault), "{why:?}");
+            prop_assert_eq!(why, None);
         }
         // Nothing happens any more but that time passes, and nobody waits for ever.
         let host = world.state.hosts().next().unwrap().id;

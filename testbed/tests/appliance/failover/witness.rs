@@ -88,8 +88,12 @@ pub async fn form_with_witness(lab: &mut Lab) -> Result<()> {
 /// The guest keeps writing on its host while the witness is off for longer than a lease.
 async fn lose_witness(trial: &mut Trial<'_>) -> Result<()> {
     let (api, id) = (trial.api(0)?, trial.hosts[WITNESS]);
-    let before = api.vm_get(trial.vm).await?;
-    ensure!(before.unprotected.is_none(), "{before:?}");
+    let before = eventually("the VM is protected", BOOT, async || {
+        let vm = api.vm_get(trial.vm).await?;
+        ensure!(vm.unprotected.is_none(), "{vm:?}");
+        Ok(Some(vm))
+    })
+    .await?;
     cut_power(trial.lab, WITNESS)?;
     let began = Instant::now();
     eventually("the witness is unreachable", BOOT, async || {
