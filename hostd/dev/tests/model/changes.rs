@@ -321,7 +321,9 @@ impl Run<'_> {
     }
 
     pub async fn migrate(&mut self) -> Result<()> {
-        self.lab.add_host(&self.name("host", self.step())).await?;
+        self.lab
+            .add_host(&self.name("host", self.step()), 2)
+            .await?;
         self.start().await?;
         // An isolated network ties a VM to its host.
         let spec = json!({"name": "wan", "kind": {"uplink": {"uplink": "eth0"}}});

@@ -32,7 +32,9 @@ impl Run<'_> {
     /// Corrects all other clocks. Requests go to the second host, and the VM starts on the first.
     async fn set_clocks(&mut self, wrong: &str, days: i64) -> Result<()> {
         if wrong == "second" {
-            self.lab.add_host(&self.name("host", self.step())).await?;
+            self.lab
+                .add_host(&self.name("host", self.step()), 2)
+                .await?;
             self.connect(1).await?;
         }
         for (cluster, names) in self

@@ -29,6 +29,7 @@ impl Run<'_> {
                 ensure!(self.evacuate().await?, "the evacuation fails");
             }
             Step::RemoveHost if !self.state().has_local_volume() => self.remove_host().await?,
+            Step::LoseHost => Box::pin(self.lose_host()).await?,
             Step::AttachBackup if has_backup => self.attach_backup().await?,
             Step::TwoSchedules => self.run_two_schedules().await?,
             Step::Overlap => self.overlap().await?,

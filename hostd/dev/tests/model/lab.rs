@@ -88,16 +88,25 @@ impl Lab {
     }
 
     pub async fn launcher(&self, site: usize, host: HostId) -> Result<FakeLauncher> {
-        let cluster = self.clusters[site].lock().await;
-        let is_second =
-            cluster.hosts.len() > 1 && cluster.client(1)?.system_get().await?.host == Some(host);
-        cluster.hosts[usize::from(is_second)].launcher()
+        let index = self.position(site, host).await?;
+        self.clusters[site].lock().await.hosts[index].launcher()
     }
 
-    /// Gives `main` a second host, unless it has one.
-    pub async fn add_host(&self, name: &str) -> Result<()> {
+    /// A host's index in its cluster.
+    pub async fn position(&self, site: usize, host: HostId) -> Result<usize> {
+        let cluster = self.clusters[site].lock().await;
+        for index in 1..cluster.hosts.len() {
+            if cluster.client(index)?.system_get().await?.host == Some(host) {
+                return Ok(index);
+            }
+        }
+        Ok(0)
+    }
+
+    /// Gives `main` another host, unless it has `count` of them.
+    pub async fn add_host(&self, name: &str, count: usize) -> Result<()> {
         let mut cluster = self.clusters[0].lock().await;
-        if cluster.hosts.len() > 1 {
+        if cluster.hosts.len() >= count {
             return Ok(());
         }
         let token = (cluster.client(0)?.join_token_create(&Default::default())).await?;

@@ -8,7 +8,8 @@
 //! 3. Every backup that succeeds equals its disks.
 //!
 //! Every task also ends or names what it waits for, no hint advises deleting intact data, and a
-//! request that the table of conflicts allows during a backup succeeds.
+//! request that the table of conflicts allows during a backup succeeds. A VM that is shown as
+//! protected fails over when its host is lost.
 //!
 //! To add a step, give it a [`steps::Step`], list it in `steps.rs`, and write one function that
 //! sends its requests and updates the model.
@@ -24,6 +25,7 @@ mod captures;
 mod changes;
 mod conflicts;
 mod disorder;
+mod host_loss;
 mod schedules;
 mod sites;
 

@@ -145,6 +145,9 @@ pub enum Step {
     TwoSchedules,
     /// Takes a snapshot or clone without waiting for a backup.
     Overlap,
+    /// Grows `main` to three hosts, and cuts the power of the VM's. The other steps expect at most
+    /// two hosts, so it comes last.
+    LoseHost,
 }
 
 #[rustfmt::skip]
@@ -192,6 +195,7 @@ const QUICK_EVENTS: &[&[Step]] = &[
     &[Snapshot, Backup, Protect, SecondCluster, Register, Revert],
     &[Behind("second"), Ahead("second"), FarFuture],
     &[Snapshot, ScheduleSnapshots, SchedulePower, Revert],
+    &[Set("on_host_loss"), Snapshot, LoseHost],
     &[SchedulePower, ExpireSnapshot, Save, RestoreConfiguration, Ahead("first"), Revert],
 ];
 
@@ -227,6 +231,7 @@ pub const REGRESSIONS: &[&[Step]] = &[
     &[Cancel, MoveVolume(1), KillDaemon, Backup, TwoSchedules, Overlap, PendingAndDetach, AttachBackup],
     &[Save, InsertDisk, RestoreAndEvacuate, RemoveHost],
     &[MemorySnapshot, Conflicts, Revert], &[On("lun"), Conflicts], &[On("ceph"), Conflicts],
+    &[Set("on_host_loss"), MoveVolume(0), LoseHost],
 ];
 
 #[rustfmt::skip]
@@ -351,7 +356,7 @@ pub fn walk_with_events(random: &mut Random) -> Sequence {
     steps
 }
 
-/// Jobs that are interrupted or overlap, between changes and recoveries.
+/// Jobs that are interrupted or overlap, between changes and recoveries. A host is lost at the end.
 pub fn disorderly(random: &mut Random) -> Sequence {
     if random.below(3) == 0 {
         return tree(random);
@@ -367,6 +372,7 @@ pub fn disorderly(random: &mut Random) -> Sequence {
             _ => steps.push(one_of(&[InsertDisk, Grow, Power, RemoveDisk(1)])),
         }
     }
+    steps.extend([Set("on_host_loss"), LoseHost]);
     steps
 }
 
@@ -414,7 +420,7 @@ pub fn storage(steps: &[Step]) -> &'static str {
 
 impl Step {
     pub fn needs_own_lab(self) -> bool {
-        [STORAGE, PREPARATIONS, EVENTS, DISORDER]
+        [STORAGE, PREPARATIONS, EVENTS, DISORDER, &[LoseHost]]
             .concat()
             .contains(&self)
     }
@@ -474,7 +480,7 @@ pub fn print(steps: &[Step]) -> String {
 pub fn parse(text: &str) -> Result<Sequence> {
     let all = [
         CHANGES,
-        &[Conflicts, AttachReplaced, ReplaceKeeping],
+        &[Conflicts, AttachReplaced, ReplaceKeeping, LoseHost],
         &Vec::from_iter((0..=TREE_STEPS).flat_map(|it| [RevertTo(it), DeleteSnapshot(it)])),
         &captures_and_returns(),
         STORAGE,
