@@ -26,6 +26,8 @@ pub const ADDRESS: &str = "10.0.2.100";
 pub const EXPORT: &str = "/vms";
 /// A second export, because a backup target cannot be inside a pool's export.
 pub const BACKUPS: &str = "/backups";
+/// An empty export, to which a test can move a pool.
+pub const SPARE: &str = "/spare";
 /// How long the server keeps what a client has locked that it does not hear of any more, and how long it waits for its clients after a start.
 pub const LEASE: Duration = Duration::from_secs(10);
 const PROGRAM: &str = "ganesha.nfsd";
@@ -74,7 +76,7 @@ impl NfsServer {
             .with_context(|| format!("`{PROGRAM}` is not installed: `make deps`"))?;
         let ports = free_ports(&[2049], None)?;
         let (_, port) = *ports.first().context("no free port")?;
-        for name in ["export", "backups", "recovery"] {
+        for name in ["export", "backups", "spare", "recovery"] {
             fs::create_dir_all(folder.join(name))?;
         }
         let mut server = Self {
@@ -101,6 +103,7 @@ impl NfsServer {
 NFSv4 {{ Minor_Versions = {minor_versions}; Lease_Lifetime = {lease}; Grace_Period = {lease}; RecoveryBackend = fs; RecoveryRoot = {folder}/recovery; Only_Numeric_Owners = true; }}
 EXPORT {{ Export_Id = 1; Path = {folder}/export; Pseudo = {EXPORT}; {access} }}
 EXPORT {{ Export_Id = 2; Path = {folder}/backups; Pseudo = {BACKUPS}; {access} }}
+EXPORT {{ Export_Id = 3; Path = {folder}/spare; Pseudo = {SPARE}; {access} }}
 "
         )
     }
@@ -143,6 +146,11 @@ EXPORT {{ Export_Id = 2; Path = {folder}/backups; Pseudo = {BACKUPS}; {access} }
     /// The directory of [`BACKUPS`].
     pub fn backups(&self) -> PathBuf {
         self.folder.join("backups")
+    }
+
+    /// The directory of [`SPARE`].
+    pub fn spare(&self) -> PathBuf {
+        self.folder.join("spare")
     }
 
     /// Starts it again after [`Self::cut_power`].

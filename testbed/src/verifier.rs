@@ -199,6 +199,11 @@ impl Verifier {
         self.call(&format!("mark {sector}")).await.map(drop)
     }
 
+    /// Makes this boot ignore requests to shut down.
+    pub async fn ignore_power_button(&mut self) -> Result<()> {
+        self.call("ignore-button").await.map(drop)
+    }
+
     /// Checks all of the guest's memory, and its journal.
     pub async fn verify(&mut self) -> Result<()> {
         self.call("verify").await.map(drop)

@@ -11,6 +11,7 @@ mod cluster_verify;
 mod console;
 mod dashboard;
 mod debian_install;
+mod defaults;
 mod dhcp;
 mod diagnosis;
 mod diagnostics;

@@ -14,6 +14,7 @@
 //! | `pause` | ends all of these | |
 //! | `release` | ends `hold` and flushes; fails unless the whole range is written | |
 //! | `mark SECTOR` | at shutdown, stamps this sector with its disk's last record number | |
+//! | `ignore-button` | this boot ignores the power button | |
 //! | `verify` | checks all memory and the journal | |
 //! | `write DISK SECTOR COUNT STAMP` | writes and flushes | |
 //! | `read DISK SECTOR COUNT` | | the stamp, or 0 if blank |
@@ -99,6 +100,7 @@ struct Guest {
     hold: Option<Hold>,
     /// The sector of the request `mark`.
     mark: Option<u64>,
+    ignores_button: bool,
 }
 
 fn main(cmdline: &str) -> ! {
@@ -127,8 +129,9 @@ fn main(cmdline: &str) -> ! {
         journal_pace: None,
         hold: None,
         mark: None,
+        ignores_button: false,
     };
-    while Interrupt::PowerButton.count() == 0 {
+    while guest.ignores_button || Interrupt::PowerButton.count() == 0 {
         while let Some((channel, line)) = guest.link.next_request() {
             let (id, request) = line.split_once(' ').unwrap_or_default();
             let mut values = Line::new();
@@ -185,6 +188,7 @@ impl Guest {
             ("pause", []) => (self.journal_pace, self.hold) = (None, None),
             ("release", []) => return self.release(),
             ("mark", &[sector]) => self.mark = Some(sector),
+            ("ignore-button", []) => self.ignores_button = true,
             ("verify", []) => return self.verify(),
             ("write", &[_, sector, count, stamp]) => {
                 let disk = disk?;
