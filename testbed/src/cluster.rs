@@ -124,7 +124,9 @@ async fn approve(api: &Client, joins: &Appliance) -> Result<()> {
 pub async fn join_code(machine: &Machine) -> Result<String> {
     eventually("its console shows the code", secs(60), async || {
         let screen = machine.serial().screen();
-        let mut words = screen.split(|it: char| !it.is_ascii_alphanumeric() && it != '-');
+        let words = screen.split(|it: char| !it.is_ascii_alphanumeric() && it != '-');
+        // A setup token has the same form, and can stand above it.
+        let mut words = words.skip_while(|word| *word != "code");
         let code = words.find(|word| word.split('-').map(str::len).eq([4; 4]));
         ensure!(code.is_some(), "no code is on it:\n{screen}");
         Ok(code.map(str::to_owned))
