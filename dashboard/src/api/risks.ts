@@ -9,6 +9,8 @@ export const RISK_LABELS: Record<RiskKind, string> = {
   large_snapshots: "Large snapshots",
   no_agent: "No guest agent",
   pending_changes: "Pending changes",
+  plain_disk: "Unencrypted disks",
+  storage_access: "Access to the hosts' storage",
 };
 
 /** Risks also arise from the passing of time, which sends no event. */

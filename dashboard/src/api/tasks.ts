@@ -11,10 +11,11 @@ export function taskError(task: Task) {
     : undefined;
 }
 
-interface Work {
+export interface Work {
   task?: string;
   tasks?: string[];
   check?: () => Promise<void>;
+  doneText?: () => Promise<string | undefined>;
 }
 
 type Observer = (task: Task) => void;
@@ -23,6 +24,12 @@ type Observer = (task: Task) => void;
 export const withCheck = async <T>(request: Promise<T>, check: () => Promise<void>) => ({
   ...(await request),
   check,
+});
+
+/** Words the notification of a success for which "Completed" would say too much. */
+export const withDoneText = async <T>(request: T | Promise<T>, doneText: Work["doneText"]) => ({
+  ...(await request),
+  doneText,
 });
 
 /**

@@ -13,12 +13,14 @@ const LABELS = {
   restore_confirm: "Review",
   vm_firmware_state_set: "Select state",
   vm_kill: "Power off",
+  cluster_recovery_keys: "Show keys",
+  survey_start: "Survey pool",
 };
 export type RemedyOperation = keyof typeof LABELS;
 
 /** `object` is the ID of the object that reports the problem. */
 export interface Problem {
-  remedy?: Remedy | null;
+  remedy?: Partial<Remedy> | null;
   object?: string | null;
   message?: string;
 }
@@ -34,7 +36,7 @@ export function RemedyButton({
     const { RemedyForm } = await import("~/forms/remedy");
     openDialog(<RemedyForm operation={operation} id={object ?? ""} message={message} />);
   }
-  if (operation in LABELS && (object || operation === "restore_confirm"))
+  if (operation in LABELS && (object || /^(restore|cluster)_/.test(operation)))
     return <ActionButton label={LABELS[operation]} {...{ operation, variant }} run={open} />;
   if (!/^(site|replica|recovery)_/.test(operation)) return null;
   return (

@@ -1,7 +1,7 @@
 import { createElement } from "react";
 import { describeError } from "~/api/errors";
 import { refreshQueries } from "~/api/refresh";
-import { finishTasks } from "~/api/tasks";
+import { finishTasks, type Work } from "~/api/tasks";
 import { withQuotes } from "~/format/text";
 import { showToast } from "~/ui/Toasts";
 import { RemedyButton } from "./RemedyButton";
@@ -11,13 +11,14 @@ export async function track(title: string, request: unknown) {
   const id = showToast({ state: "running", title });
   try {
     let shown: string | undefined;
-    await finishTasks(request, ({ waiting }) => {
+    const response = await finishTasks(request, ({ waiting }) => {
       const detail = waiting ? `Waiting: ${withQuotes(waiting.cause)}` : undefined;
       // A notification that the user has dismissed returns only with news.
       if (detail !== shown) showToast({ state: "running", title, detail }, id);
       shown = detail;
     });
-    showToast({ state: "done", title, detail: "Completed" }, id);
+    const detail = (await (response as Work | undefined)?.doneText?.()) ?? "Completed";
+    showToast({ state: "done", title, detail }, id);
   } catch (error) {
     const { message, hint = "", remedy, task } = describeError(error);
     const detail = `${message} ${hint}`;

@@ -2,6 +2,7 @@ import { ArchiveIcon } from "lucide-react";
 import { useBackupTargets } from "~/api/access";
 import { api } from "~/api/client";
 import type { Vm, VmBackup } from "~/api/generated/schema";
+import { withDoneText } from "~/api/tasks";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
 import { BackupTargetField, VmField } from "~/components/object-fields";
@@ -25,19 +26,28 @@ function BackupCreateForm({ vm }: { vm?: Vm }) {
     quiesce: true,
     full: false,
   });
+  async function backUp() {
+    const started = await api("vm_backup_create", { body: values });
+    return withDoneText(started, async () => {
+      const { freeze_failed } = await api("vm_backup_get", { backup: started.object.id });
+      return freeze_failed
+        ? "The freeze failed, so the backup is only crash-consistent."
+        : undefined;
+    });
+  }
   return (
     <FormDialog
       title={`Back up ${vm?.name ?? "a VM"}`}
       description="The VM can keep running."
       submit="Back up"
-      onSubmit={() => api("vm_backup_create", { body: values })}
+      onSubmit={backUp}
     >
       {!vm && <VmField {...bind("vm")} />}
       <BackupTargetField {...bind("target")} />
       <TextField label="Notes" optional {...bind("notes")} />
       <Checkbox
         label="Freeze file systems"
-        hint="Takes effect if the guest agent is running."
+        hint="Takes effect if the guest agent is running. Shared folders are not frozen."
         {...bind("quiesce")}
       />
       <Checkbox

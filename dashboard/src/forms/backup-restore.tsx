@@ -27,11 +27,12 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     delete_replaced: false,
     instant: false,
     without_nics: false,
+    with_folders: true,
   });
   const [mapping, setMapping] = useState(new Map<string, string>());
   const [groupMapping, setGroupMapping] = useState(new Map<string, string>());
   const groups = useUsableItems("security_group_list", backup.project);
-  const { name, host, pool, keep_identity, instant } = values;
+  const { name, host, pool, keep_identity, instant, with_folders } = values;
   const without_nics = values.without_nics && values.mode === "new";
   const delete_replaced = values.delete_replaced && !instant;
   const replaced = values.mode === "in_place" ? vm : undefined;
@@ -39,9 +40,8 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
   const body: VmRestore = {
     ...poolRequest(pool),
     instant,
-    ...(without_nics
-      ? { settings: { nics: [] } }
-      : { networks: Object.fromEntries([...mapping].filter(([, network]) => network)) }),
+    settings: { nics: without_nics ? [] : undefined, folders: with_folders ? undefined : [] },
+    networks: Object.fromEntries([...mapping].filter(([, network]) => network && !without_nics)),
     ...(values.mode === "in_place"
       ? { in_place: true, delete_replaced }
       : { name, host: host || null, keep_identity }),
@@ -145,6 +145,13 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           onChange={(group) => setGroupMapping(new Map(groupMapping).set(source, group))}
         />
       ))}
+      {backup.folders && (
+        <Checkbox
+          label={`Restore the shared folders: ${backup.folders.join(", ")}`}
+          hint="Each becomes a new volume, and no present folder is deleted. An instant restore waits for them."
+          {...bind("with_folders")}
+        />
+      )}
       <Checkbox
         label="Instant restore"
         hint="The VM can start at once. Until its disks are copied, it needs the backup target and cannot be backed up, snapshotted or migrated."

@@ -4,6 +4,7 @@ import { useApi } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { QueryView } from "~/components/QueryView";
 import { humanize } from "~/format/text";
+import { untilGoingDown } from "./host-going-down";
 import { MissingCopiesNotice, stopSafely } from "./host-stop";
 
 export function HostPowerForm({ host, action }: { host: Host; action: PowerAction }) {
@@ -14,7 +15,8 @@ export function HostPowerForm({ host, action }: { host: Host; action: PowerActio
     ...vms.map((vm) => `The running state of ${vm.name}, which shuts down and ${fate(vm, action)}`),
   ];
   const title = `${humanize(action)} ${host.name}`;
-  const send = (force?: 1) => api("host_power", { host: host.id, force, body: { action } });
+  const send = (force?: 1) =>
+    untilGoingDown(host.id, api("host_power", { host: host.id, force, body: { action } }));
   return (
     <ConfirmDialog
       title={title}

@@ -75,7 +75,7 @@ function RefusalDialog({ refusal, ...stop }: HostStop & { refusal: unknown }) {
   return (
     <InfoDialog
       title={`${stop.host} cannot stop safely`}
-      description={`“${stop.title}” was refused to keep the other hosts working.`}
+      description={`“${stop.title}” was refused to protect the cluster and its VMs.`}
       actions={
         <>
           <Button

@@ -130,10 +130,10 @@ export function CutoverFields({
         value={values.force_power_off}
         onChange={(force_power_off) => set({ force_power_off })}
       />
-      {mode === "instant" && (
+      {mode !== "warm" && (
         <Checkbox
           label="Require a snapshot of each source"
-          hint="Fails a VM whose source cannot take one. Without a snapshot, powering the source on during the copy loses the guest’s writes."
+          hint="A guest runs on an incomplete copy only once its source has one. Without a snapshot, powering the source on during the copy loses the guest’s writes."
           value={values.require_snapshot ?? false}
           onChange={(require_snapshot) => set({ require_snapshot })}
         />

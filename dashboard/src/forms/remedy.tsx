@@ -7,9 +7,11 @@ import { powerAction } from "~/pages/vms/power-actions";
 import { POWER_OFF } from "~/pages/vms/power-verbs";
 import { ConfirmRestoreForm } from "./cluster-restore";
 import { PoolEvacuateForm } from "./pool-evacuate";
+import { RecoveryKeysForm } from "./recovery-keys";
 import { RecoveryPlanForm } from "./recovery-plan-edit";
 import { replicationAction } from "./replica-change";
 import { SiteEditForm } from "./site-edit";
+import { surveyAction } from "./survey";
 import { FirmwareStateForm } from "./vm-firmware-state";
 
 interface Props {
@@ -43,5 +45,7 @@ export function RemedyForm({ operation, id, message }: Props) {
     restore_confirm: <ConfirmRestoreForm />,
     vm_firmware_state_set: <FirmwareStateForm vm={id} conflict={message} />,
     vm_kill: vm && powerAction(vm, POWER_OFF).dialog,
+    cluster_recovery_keys: <RecoveryKeysForm />,
+    survey_start: pool && surveyAction(pool).dialog,
   }[operation];
 }

@@ -125,7 +125,11 @@ test("a VM is copied while it runs, and then cut over", async ({ page, ui, api, 
   await ui.step("Dry run", {}, "Create plan");
   await ui.choose("night", "Edit options");
   await expect(ui.dialog.getByLabel("Sync interval (minutes)")).toHaveValue("30");
-  await ui.submit("Save", { "Shut down source VMs": true });
+  await ui.submit("Save", { "Shut down source VMs": true, "Clock time zone": "Asia/Tokyo" });
+  await ui.choose("night", "Edit mappings");
+  await ui.submit("Save", { "Anti-spoofing": "On" });
+  const plan = await api.call("import_plan_get", { plan: "night" });
+  expect([plan.time_zone, plan.anti_spoofing ?? true]).toEqual(["Asia/Tokyo", true]);
 
   const row = ui.row("vc-db");
   await expect(ui.button("Cut over")).toBeDisabled();

@@ -38,6 +38,22 @@ test("a reboot that leaves changes pending is a failure", async ({ page, ui, api
   await expect(ui.card("Notifications")).toContainText(/restarted without these changes: Memory/);
 });
 
+test("a rollback that its host abandons has failed", async ({ page, ui, api }) => {
+  // Simulated guests always shut down, and this host has no previous version.
+  const boot = await api.call("host_boot_get", { host: "dev-3" });
+  const json = { ...boot, previous: "0.1.0", rollback_blocker: undefined };
+  await page.route("**/hosts/*/boot*", (route) => route.fulfill({ json }));
+  await page.route("**/hosts/*/rollback*", (route) => route.fulfill({ json: {} }));
+  const codes = ["stopping_guests", "power_abandoned"];
+  await page.route("**/hosts/*/health*", (route) =>
+    route.fulfill({ json: { conditions: [{ code: codes.shift(), cause: "`db` still runs" }] } }),
+  );
+  await page.goto("/hosts/dev-3/system");
+  await ui.button("Roll back").click();
+  await ui.submit("Roll back");
+  await expect(ui.card("Notifications")).toContainText("Roll back dev-3 failed“db” still runs.");
+});
+
 test("Turn on HA also migrates a running VM", async ({ page, ui, api }) => {
   await api.runVm("local", { disks: [await api.createDisk("local-root")] });
   const kind = { nfs: { server: "nas.invalid", export: "/vms" } };

@@ -38,6 +38,15 @@ test("a risk leads to its VMs, and is dismissed or removed in bulk", async ({ pa
   }
 });
 
+test("a risk of the cluster leads to its remedy", async ({ page, ui }) => {
+  await page.goto("/");
+  const risk = ui.card("Risks").getByRole("listitem").filter({ hasText: "sent to nobody" });
+  await expect(risk).toContainText("Add a webhook or a mail server.");
+  await ui.expectAccessible();
+  await risk.getByRole("link", { name: "Resolve" }).click();
+  await expect(page).toHaveURL(/\/settings$/);
+});
+
 test("a risk's finding leaves space for the VM's name", async ({ page, ui, api }) => {
   const vm = "erp-database-02";
   await api.runVm(vm);

@@ -38,7 +38,11 @@ test("a VM is converted to a template and deployed with cloud-init", async ({ pa
   await page.goto("/vms/shop-2/hardware");
   await expect(ui.card("cloud-init")).toContainText("10.91.0.201/24");
   await ui.button("Configure", ui.card("cloud-init")).click();
-  await ui.submit("Save", { "Host name": "checkout" });
+  await ui.fill({ "Host name": "checkout" });
+  await ui.button("Save", ui.dialog).click();
+  const consent = page.getByRole("alertdialog");
+  await expect(consent).toContainText("would run the unchanged user data");
+  await ui.button("Accept risk", consent).click();
   await expect(ui.card("cloud-init")).toContainText("checkout");
   expect((await api.vm("shop-2")).cloud_init).toMatchObject({
     ssh_keys: [KEY],

@@ -39,6 +39,7 @@ test("a refused reboot waits until it is safe, unless its dialog is closed", asy
   await maintain(false);
   await expect(ui.dialog).toBeHidden({ timeout: 60_000 });
   expect(reboots.filter((status) => status !== 409)).toEqual([202]);
+  await expect(ui.card("Notifications")).toContainText("Reboot dev-3The host");
 });
 
 test("a degraded pool shows its offline disks, and maintenance can be forced", async ({

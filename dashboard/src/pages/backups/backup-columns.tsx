@@ -36,6 +36,7 @@ const columns: Column<VmBackup>[] = [
         </button>
         {backup.protected && <PinIcon role="img" aria-label="Pinned" />}
         {backup.protection_pending && <small>Pin change pending</small>}
+        {backup.freeze_failed && <small>Freeze failed</small>}
       </span>
     ),
     sortKey: ({ created_at }) => created_at,
@@ -112,8 +113,10 @@ function BackupDialog({ backup }: { backup: VmBackup }) {
           Target: <TargetName id={backup.target} />,
           Schedule: schedule,
           Disks: backup.disks.map(({ name, size }) => `${name} (${formatMib(size)})`).join("\n"),
-          "File systems":
-            snapshot && (backup.quiesced ? "Frozen by the guest agent" : "Not frozen"),
+          "Shared folders": backup.folders?.join("\n"),
+          "File systems": backup.freeze_failed
+            ? "Not frozen, because the guest agent failed"
+            : snapshot && (backup.quiesced ? "Frozen by the guest agent" : "Not frozen"),
           Read:
             stats && `${formatBytes(stats.read_bytes)}${stats.incremental ? ", incremental" : ""}`,
           "Added to the target": stats && formatBytes(stats.stored_bytes),

@@ -7,6 +7,7 @@ import { QueryView } from "~/components/QueryView";
 import { ActionButton } from "~/components/actions";
 import { enabledLabel } from "~/format/labels";
 import { Card, Properties } from "~/ui/Card";
+import { Status } from "~/ui/Status";
 import { Checkbox, SelectField } from "~/ui/choice-fields";
 import { useForm } from "~/ui/use-form";
 
@@ -19,12 +20,17 @@ export function HostPerformanceCard({ host }: { host: Host }) {
   return (
     <Card title="CPU policy" actions={dialog && edit}>
       <QueryView query={status}>
-        {({ policy, governors }) => (
+        {({ policy, governors, shares_cores }) => (
           <Properties
             values={{
               "Power policy": POWER[policy.power],
               Governor: governors.join(", ") || "None; the firmware controls the frequency",
-              "Core scheduling": enabledLabel(policy.core_scheduling),
+              "Core scheduling":
+                policy.core_scheduling && shares_cores ? (
+                  <Status tone="warning">Not in effect: the kernel lacks it</Status>
+                ) : (
+                  enabledLabel(policy.core_scheduling)
+                ),
             }}
           />
         )}

@@ -1,4 +1,4 @@
-import { HistoryIcon, KeyRoundIcon, RefreshCwIcon, ShieldOffIcon } from "lucide-react";
+import { HistoryIcon, RefreshCwIcon, ShieldOffIcon } from "lucide-react";
 import { api } from "~/api/client";
 import type { Host, HostBoot } from "~/api/generated/schema";
 import { POLLED, useApi } from "~/api/queries";
@@ -6,17 +6,16 @@ import { destructiveAction } from "~/components/ConfirmDialog";
 import { QueryView } from "~/components/QueryView";
 import { type Action, ActionButton, ActionMenu } from "~/components/actions";
 import { WarningList } from "~/components/notices";
-import { track } from "~/components/track";
 import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { KernelSettingsForm, VmwareToolsForm } from "~/forms/host-kernel-settings";
+import { untilGoingDown } from "~/forms/host-going-down";
 import { MissingCopiesNotice, stopSafely } from "~/forms/host-stop";
 import { unlockDisksAction } from "~/forms/host-unlock-disks";
 import { activateAction } from "~/forms/host-update";
+import { recoveryKeyAction, showKey } from "~/forms/recovery-keys";
 import { updateHostAction } from "~/pages/hosts/host-actions";
 import { Card, Properties } from "~/ui/Card";
-import { CopyField } from "~/ui/CopyField";
-import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { Status } from "~/ui/Status";
 import { HostOptionsCard } from "./HostOptionsCard";
 import { HostPerformanceCard } from "./HostPerformanceCard";
@@ -131,33 +130,17 @@ function rollbackAction({ id, name }: Host, { previous, rollback_blocker }: Host
         stopSafely({
           title: `Roll back ${name}`,
           host: name,
-          send: (force) => api("host_rollback", { host: id, force }),
+          send: (force) => untilGoingDown(id, api("host_rollback", { host: id, force })),
         }),
     }),
     whyNot: rollback_blocker ? sentence(rollback_blocker) : undefined,
   };
 }
 
-function encryptionActions({ id, name }: Host): Action[] {
-  async function showKey(operation: "host_recovery_key" | "host_recovery_key_rotate") {
-    const { recovery_key } = await api(operation, { host: id });
-    openDialog(
-      <InfoDialog
-        title={`Recovery key of ${name}`}
-        description="This key unlocks the host and its encrypted disks without its TPM. Store the key outside the cluster."
-      >
-        <CopyField label="Recovery key" value={recovery_key} />
-      </InfoDialog>,
-    );
-  }
-
+function encryptionActions(host: Host): Action[] {
+  const { id, name } = host;
   return [
-    {
-      label: "Show recovery key",
-      icon: KeyRoundIcon,
-      operation: "host_recovery_key",
-      run: () => track("Read recovery key", showKey("host_recovery_key")),
-    },
+    recoveryKeyAction(host),
     destructiveAction({
       verb: "Rotate recovery key",
       name: `of ${name}`,
@@ -165,7 +148,7 @@ function encryptionActions({ id, name }: Host): Action[] {
       operation: "host_recovery_key_rotate",
       description: "Replaces the key on all disks of the host, and shows the new one.",
       losses: ["Access with the current recovery key"],
-      onSubmit: () => showKey("host_recovery_key_rotate"),
+      onSubmit: () => showKey(host, "host_recovery_key_rotate"),
     }),
     destructiveAction({
       verb: "Suspend TPM checks",

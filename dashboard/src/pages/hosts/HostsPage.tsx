@@ -10,6 +10,7 @@ import { VOTING_LABELS } from "~/format/labels";
 import { formatMib } from "~/format/units";
 import { ClusterShutdownForm } from "~/forms/cluster-shutdown";
 import { JoinTokenCreateForm } from "~/forms/join-token-create";
+import { RecoveryKeysForm } from "~/forms/recovery-keys";
 import { paths } from "~/paths";
 import { Notice } from "~/ui/Notice";
 import type { Column } from "~/ui/Table";
@@ -52,6 +53,11 @@ export function HostsPage() {
       actions={
         <>
           <ActionButton label="Update cluster" run={() => navigate(paths.update)} />
+          <ActionButton
+            label="Recovery keys"
+            operation="cluster_recovery_keys"
+            dialog={<RecoveryKeysForm />}
+          />
           <ActionButton
             label="Shut down cluster"
             icon={PowerIcon}

@@ -19,6 +19,7 @@ import { HostMaintenanceForm } from "~/forms/host-maintenance";
 import { HostPowerForm } from "~/forms/host-power";
 import { HostRemoveForm } from "~/forms/host-remove";
 import { HostUpdateForm } from "~/forms/host-update";
+import { recoveryKeyAction } from "~/forms/recovery-keys";
 
 export function mainHostAction(host: Host): Action {
   if (host.phase === "pending")
@@ -69,6 +70,7 @@ export function hostActions(host: Host): Action[] {
       dialog: <HostEditForm host={host} />,
     },
     updateHostAction(host),
+    recoveryKeyAction(host),
     {
       label: "Reboot",
       icon: RotateCwIcon,

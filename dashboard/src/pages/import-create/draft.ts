@@ -81,6 +81,6 @@ export function planRequest({ vms, vmware_tools, ...draft }: Draft): ImportPlanC
     time_zone: draft.time_zone || undefined,
     start_after_copy: draft.mode === "copy" && draft.start_after_copy,
     sync_interval_seconds: draft.mode === "warm" ? draft.sync_interval_seconds : undefined,
-    require_snapshot: draft.mode === "instant" ? draft.require_snapshot : undefined,
+    require_snapshot: draft.mode === "warm" ? undefined : draft.require_snapshot,
   };
 }

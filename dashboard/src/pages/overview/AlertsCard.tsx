@@ -5,7 +5,7 @@ import type { Alert } from "~/api/generated/schema";
 import { POLLED, useAllowed, useApi } from "~/api/queries";
 import { OBJECT_KINDS, objectPath } from "~/components/ObjectLink";
 import { QueryView } from "~/components/QueryView";
-import { RemedyButton } from "~/components/RemedyButton";
+import { RemedyButton, type RemedyOperation } from "~/components/RemedyButton";
 import { ConditionNotice } from "~/components/notices";
 import { sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
@@ -50,6 +50,12 @@ export function AlertsCard() {
   );
 }
 
+/** The remedies of the alerts that name theirs only as a command. */
+const OPERATIONS: Record<string, RemedyOperation> = {
+  recovery_key_unsaved: "cluster_recovery_keys",
+  pool_lost_writes: "survey_start",
+};
+
 export function AlertItem({ alert, children }: { alert: Alert; children?: ReactNode }) {
   const { silence, acknowledgement } = alert;
   const kind = OBJECT_KINDS.find((known) => known === alert.object_kind);
@@ -82,7 +88,11 @@ export function AlertItem({ alert, children }: { alert: Alert; children?: ReactN
           View imports
         </Link>
       )}
-      <RemedyButton {...alert} message={sentence(alert.message)} />
+      <RemedyButton
+        object={alert.object}
+        remedy={alert.remedy ?? { operation: OPERATIONS[alert.kind] }}
+        message={sentence(alert.message)}
+      />
       {kind && alert.object && (
         <Link className="button" href={objectPath(kind, alert.object, alert.object_name ?? "")}>
           View

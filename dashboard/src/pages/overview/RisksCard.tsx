@@ -1,10 +1,10 @@
 import { Link } from "wouter";
-import type { CapacityForecast, Risk } from "~/api/generated/schema";
+import type { CapacityForecast, ClusterRisk, ClusterRiskKind, Risk } from "~/api/generated/schema";
 import { useAllowed, useApi } from "~/api/queries";
 import { RISK_LABELS, SLOWLY_POLLED } from "~/api/risks";
 import { ListCard } from "~/components/ListCard";
 import { QueryView } from "~/components/QueryView";
-import { plural } from "~/format/text";
+import { plural, sentence } from "~/format/text";
 import { formatBytes } from "~/format/units";
 import { paths } from "~/paths";
 import { Card } from "~/ui/Card";
@@ -15,8 +15,10 @@ export default function RisksCard() {
   const risks = useApi("risk_list", {}, SLOWLY_POLLED);
   const enabled = useAllowed()("capacity_forecast_list");
   const forecasts = useApi("capacity_forecast_list", {}, { ...SLOWLY_POLLED, enabled });
+  const seesCluster = useAllowed()("cluster_risk_list");
   const card = (
     <Card title="Risks">
+      {seesCluster && <ClusterRisks />}
       <QueryView query={risks}>
         {({ items }) => (
           <Table
@@ -40,6 +42,46 @@ export default function RisksCard() {
         empty="No storage has been measured yet."
       />
     </div>
+  );
+}
+
+/** The page on which a risk is removed, and a remedy where the API's names a command. */
+const REMEDIES: Record<ClusterRiskKind, [href: string, text?: string]> = {
+  no_alert_receiver: [paths.settings, "Add a webhook or a mail server."],
+  target_beside_pool: [paths.backupsTab("targets")],
+  shared_cores: [paths.hosts],
+  shared_management_network: [paths.networks],
+  wide_access: [paths.users],
+};
+
+function ClusterRisks() {
+  function item({ kind, message, remedy }: ClusterRisk) {
+    // A newer host can report a type that this version lacks.
+    const [href, text = sentence(remedy)] = kind in REMEDIES ? REMEDIES[kind] : [];
+    return (
+      <li key={message}>
+        <div className="grow">
+          <strong>{sentence(message)}</strong>
+          <small>{text}</small>
+        </div>
+        {href && (
+          <Link className="button" href={href}>
+            Resolve
+          </Link>
+        )}
+      </li>
+    );
+  }
+  return (
+    <QueryView query={useApi("cluster_risk_list", {}, SLOWLY_POLLED)}>
+      {({ items }) =>
+        items.length > 0 && (
+          <ul className="items" aria-label="Risks of the cluster">
+            {items.map(item)}
+          </ul>
+        )
+      }
+    </QueryView>
   );
 }
 

@@ -28,7 +28,7 @@ export function WindowsCard({ vm, settings }: { vm: Vm; settings: WindowsStatus 
             .map((_, index) => describeInterface(settings.interfaces[index]))
             .join(", "),
           "Answer file": settings.has_answer_file
-            ? "On a CD, with its passwords. Delete it after the setup."
+            ? "On a CD, with its passwords. It is deleted after the setup, or after 24 hours of running."
             : "Deleted",
         }}
       />

@@ -34,12 +34,11 @@ export default function RiskBar({ kind, vms, risks, dismissed, onDismissedChange
   const title = `${verb} “${RISK_LABELS[kind]}” for ${nameOfAll(vms)}`;
   const body = dismissed ? { restore: [kind] } : { dismiss: [kind] };
   const update = () => applyToAll(title, vms, (vm) => api("vm_risk_update", { vm: vm.id, body }));
+  const remedy = !dismissed && remedyFor(kind, vms, risks);
   return (
     <div className="toolbar" role="group" aria-label="Remedies">
       <span>For {nameOfAll(vms)}:</span>
-      {!dismissed && (
-        <ActionButton variant="primary" {...remedy(kind, vms, risks)} whyNot={whyNot} />
-      )}
+      {typeof remedy === "object" && <ActionButton variant="primary" {...remedy} whyNot={whyNot} />}
       <ActionButton
         label={verb}
         operation="vm_risk_update"
@@ -51,46 +50,71 @@ export default function RiskBar({ kind, vms, risks, dismissed, onDismissedChange
         }
       />
       <Checkbox label="Show dismissed VMs" value={dismissed} onChange={onDismissedChange} />
+      {typeof remedy === "string" && <p className="muted">{remedy}</p>}
     </div>
   );
 }
 
-function remedy(kind: RiskKind, vms: Vm[], risks: Map<string, Risk>): Action {
+/** The action that removes a risk, or advice if there is none. */
+function remedyFor(kind: RiskKind, vms: Vm[], risks: Map<string, Risk>): Action | string {
   const titled = (verb: string) => `${verb} ${nameOfAll(vms)}`;
   const summary = <BatchSummary vms={vms} />;
-  if (kind === "no_backup")
-    return {
-      label: "Back up",
-      operation: "vm_backup_create",
-      dialog: <BulkBackupForm vms={vms} />,
-    };
-  if (kind === "no_ha")
-    return { label: "Turn on HA", operation: "vm_update", dialog: <HaForm vms={vms} /> };
-  if (kind === "pending_changes") {
-    const title = titled("Reboot");
-    const reboot = (timeout?: number) =>
-      requestOfAll(title, vms, async ({ id }) =>
-        applyPending(await api("vm_get", { vm: id }), timeout),
+  switch (kind) {
+    case "no_backup":
+      return {
+        label: "Back up",
+        operation: "vm_backup_create",
+        dialog: <BulkBackupForm vms={vms} />,
+      };
+    case "no_ha":
+      return { label: "Turn on HA", operation: "vm_update", dialog: <HaForm vms={vms} /> };
+    case "pending_changes": {
+      const title = titled("Reboot");
+      const reboot = (timeout?: number) =>
+        requestOfAll(title, vms, async ({ id }) =>
+          applyPending(await api("vm_get", { vm: id }), timeout),
+        );
+      const dialog = (
+        <PowerDialog verb="reboot" title={title} onConfirm={reboot} children={summary} />
       );
-    const dialog = (
-      <PowerDialog verb="reboot" title={title} onConfirm={reboot} children={summary} />
-    );
-    return { label: "Reboot", operation: "vm_reboot", dialog };
+      return { label: "Reboot", operation: "vm_reboot", dialog };
+    }
+    case "no_agent": {
+      const title = titled("Insert the guest tools CD into");
+      const dialog = (
+        <FormDialog
+          title={title}
+          description="Each VM needs an empty CD-ROM drive. Then run the installer on the CD in each guest."
+          submit="Insert CD"
+          onSubmit={() => applyToAll(title, vms, insertTools, 1)}
+          children={summary}
+        />
+      );
+      return { label: "Insert tools CD", operation: "vm_medium_set", dialog };
+    }
+    case "plain_disk": {
+      const title = titled("Encrypt the other disks of");
+      const dialog = (
+        <FormDialog
+          title={title}
+          description="Copies each unencrypted, writable disk within its storage. No snapshot is deleted. Keep this page open until all are copied."
+          submit="Encrypt"
+          onSubmit={() => applyToAll(title, vms, encryptDisks, STORAGE_TASKS_MAX)}
+          children={summary}
+        />
+      );
+      return { label: "Encrypt disks", operation: "volume_move", dialog };
+    }
+    case "storage_access":
+      return "Turn on anti-spoofing for each adapter on the hosts' network. If it is already on, confirm it with “lqx vm nic security VM MAC --anti-spoofing on”. That would cut off a gateway or a storage server, so dismiss the risk for those.";
+    case "old_snapshots":
+    case "large_snapshots":
+      return deleteSnapshotsAction(vms, risks);
   }
-  if (kind === "no_agent") {
-    const title = titled("Insert the guest tools CD into");
-    const dialog = (
-      <FormDialog
-        title={title}
-        description="Each VM needs an empty CD-ROM drive. Then run the installer on the CD in each guest."
-        submit="Insert CD"
-        onSubmit={() => applyToAll(title, vms, insertTools, 1)}
-        children={summary}
-      />
-    );
-    return { label: "Insert tools CD", operation: "vm_medium_set", dialog };
-  }
-  const title = titled("Delete snapshots of");
+}
+
+function deleteSnapshotsAction(vms: Vm[], risks: Map<string, Risk>): Action {
+  const title = `Delete snapshots of ${nameOfAll(vms)}`;
   const snapshots = ({ id }: Vm) => risks.get(id)?.snapshots ?? [];
   async function remove(vm: Vm) {
     if (snapshots(vm).length === 0)
@@ -108,6 +132,14 @@ function remedy(kind: RiskKind, vms: Vm[], risks: Map<string, Risk>): Action {
     />
   );
   return { label: "Delete snapshots", operation: "vm_snapshot_delete", dialog };
+}
+
+async function encryptDisks({ disks }: Vm) {
+  for (const { volume, read_only } of disks) {
+    const { encrypted, pool } = await api("volume_get", { volume });
+    if (!encrypted && !read_only)
+      await finishTasks(api("volume_move", { volume, body: { pool, encrypted: true } }));
+  }
 }
 
 async function insertTools({ id, host, cdroms = [] }: Vm) {
