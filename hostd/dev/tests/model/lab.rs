@@ -119,6 +119,19 @@ impl Lab {
         retry(async || cluster.check_ready().await).await
     }
 
+    /// Signs in to `main` with the password, and creates the API token of later connections.
+    pub async fn replace_token(&self, name: &str) -> Result<()> {
+        let mut cluster = self.clusters[0].lock().await;
+        let address = cluster.hosts[0].address.to_string();
+        let client = Client::https(&address, cluster.fingerprint)?;
+        let user = from_value(json!({"name": hostd_dev::ADMIN, "password": cluster.password.0}))?;
+        let session = retry(async || Ok(client.session_create(&user).await?)).await?;
+        let token = from_value(json!({"name": name, "role": "admin", "days": 90}))?;
+        let client = client.with_token(session.secret);
+        cluster.token = client.token_create(&token).await?.secret;
+        Ok(())
+    }
+
     pub async fn lose_hosts(&self) -> Result<()> {
         for mut host in self.clusters[0].lock().await.hosts.drain(..).rev() {
             host.cut_power().await?;

@@ -128,6 +128,9 @@ impl Run<'_> {
 
         restore_on(&host, &saved.configuration).await?;
         self.lab.clusters[0].lock().await.hosts.push(host);
+        // The restored API tokens are suspended until the confirmation.
+        let token = self.name("model", self.step());
+        self.lab.replace_token(&token).await?;
         self.connect(0).await?;
         await_survey(self.api()).await?;
         self.state().vm["phase"] = json!("stopped");
