@@ -11,7 +11,7 @@ use api::ids::NetworkId;
 use api::networks::NetworkOptions;
 use hostd_state::Fault;
 use hostd_state::rules::networks::Subnet;
-use hostd_state::transitions::networks::uplinks::vlan_range;
+use hostd_state::rules::networks::vlans::vlan_range;
 use hostd_sys::fault;
 use hostd_sys::report::chain;
 use hostd_sys::tasks::spawn;

@@ -7,7 +7,7 @@ use api::host_network::HostNetwork;
 use api::system::{AddressMode, NetworkSettings};
 use api::{ApiError, ErrorCode};
 use hostd_state::records::networks::{HostLan, HostNetworkReport, UplinkReport};
-use hostd_state::transitions::networks::uplinks::VLANS;
+use hostd_state::rules::networks::vlans::VLANS;
 use ipnet::IpNet;
 
 use super::{INTERFACE_PREFIX, MANAGEMENT_DEVICE, interfaces};

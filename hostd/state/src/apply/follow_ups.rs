@@ -33,7 +33,11 @@ const STEPS: &[(When, FollowUp)] = &[
     (FromLeader, |step, _| unsteady::proceed(step, step.at)),
     (Always, |step, _| vms::migration::proceed(step)),
     (Always, |step, _| memory_tier::proceed(step)),
-    (Always, shutdown::observe),
+    (Always, |step, it| {
+        if let Command::VmObserved { vm, report, .. } = it {
+            shutdown::observe(step, *vm, report);
+        }
+    }),
     (Always, |step, it| shutdown::proceed(step, now(step, it))),
     (Always, |step, _| cluster_update::proceed(step)),
     (NoShutdown, |step, _| vms::apply::job::proceed(step)),

@@ -51,12 +51,6 @@ impl State {
             restore.suspends_tokens = true;
         }
     }
-
-    /// Whether this API token or join token waits for the confirmation.
-    pub fn is_suspended_token(&self, id: Uuid) -> bool {
-        let restore = self.unconfirmed_restore.as_ref();
-        restore.is_some_and(|it| it.suspends_tokens && it.credentials.contains(&id))
-    }
 }
 
 /// Begins the suspension. A second recovery keeps the date of an unconfirmed one.

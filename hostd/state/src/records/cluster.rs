@@ -162,6 +162,12 @@ impl State {
         self.unconfirmed_restore.is_some()
     }
 
+    /// Whether this API token or join token waits for the confirmation.
+    pub fn is_suspended_token(&self, id: Uuid) -> bool {
+        let restore = self.unconfirmed_restore.as_ref();
+        restore.is_some_and(|it| it.suspends_tokens && it.credentials.contains(&id))
+    }
+
     /// Whether a snapshot on an import source stays until the confirmation. A VM that the former
     /// cluster has cut over may still need its blocks.
     pub fn keeps_import_snapshot(&self, name: &str) -> bool {

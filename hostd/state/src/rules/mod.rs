@@ -33,5 +33,6 @@ pub(crate) mod shutdown;
 pub(crate) mod sites;
 pub mod space;
 pub(crate) mod survey;
+pub(crate) mod target_servers;
 pub mod vms;
 pub(crate) mod volumes;

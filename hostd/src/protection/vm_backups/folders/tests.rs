@@ -1,3 +1,5 @@
+//! Round trips of folders, and forged archives.
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::{FileExt, symlink};
 use std::process::Command;

@@ -7,7 +7,6 @@ use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::{VmIntent, VmPhase};
 
-use crate::apply::Command;
 use crate::records::cluster::Shutdown;
 use crate::records::ups::PowerFailure;
 use crate::records::vms::StopMode;
@@ -40,17 +39,14 @@ pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
 }
 
 /// Suspends a guest that has ignored the shutdown. If that fails, [`stop`] asks the guest again.
-pub(crate) fn observe(step: &mut Step<'_>, command: &Command) {
-    let Command::VmObserved { vm, report, .. } = command else {
-        return;
-    };
+pub(crate) fn observe(step: &mut Step<'_>, vm: VmId, report: &VmReport) {
     let state = &*step.state;
     let suspends = state
         .shutdown
         .as_ref()
         .is_some_and(|it| !it.is_waiting() && it.suspends(state));
     let Some(vm) = state
-        .vm(*vm)
+        .vm(vm)
         .filter(|it| suspends && it.phase == VmPhase::Running)
     else {
         return;

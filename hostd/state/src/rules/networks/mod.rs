@@ -2,6 +2,7 @@
 
 pub(crate) mod claims;
 pub mod servers;
+pub mod vlans;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};

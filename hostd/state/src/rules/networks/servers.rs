@@ -12,7 +12,7 @@ use api::vms::Nic;
 
 use crate::records::networks::HostLan;
 use crate::records::{NetworkRecord, State, VmRecord};
-use crate::transitions::networks::uplinks::vlan_range;
+use crate::rules::networks::vlans::vlan_range;
 
 const NFS_PORT: u16 = 2049;
 const ISCSI_PORT: u16 = 3260;

@@ -1,7 +1,5 @@
 //! Checks guest networks against the uplinks and addresses that hosts report.
 
-use std::ops::RangeInclusive;
-
 use api::ids::{HostId, NetworkId};
 use api::names::Ref;
 use api::networks::{NetworkCreate, NetworkKind, NetworkOptions, NetworkPhase};
@@ -9,10 +7,9 @@ use api::networks::{NetworkCreate, NetworkKind, NetworkOptions, NetworkPhase};
 use crate::records::networks::HostNetworkReport;
 use crate::records::{Feature, Outcome, Reason, Refused, State};
 use crate::rules::networks::Subnet;
+use crate::rules::networks::vlans::vlan_range;
 use crate::transitions::Step;
 
-/// Usable VLAN IDs. Host bridges use VLAN 1 for untagged frames.
-pub const VLANS: RangeInclusive<u16> = 2..=4094;
 /// Each network is an alternative name of the uplink's bridge, and Linux allows about 490.
 const NETWORKS_PER_UPLINK: usize = 400;
 
@@ -75,19 +72,6 @@ pub(crate) fn observed(
         .retain(|id, _| members.contains(id));
     step.state.host_networks.insert(host, report.clone());
     Ok(Outcome::default())
-}
-
-/// Parses a VLAN ID or a range such as `30-39`.
-pub fn vlan_range(text: &str) -> Result<RangeInclusive<u16>, Refused> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let id = |text: &str| text.parse().ok().filter(|id| VLANS.contains(id));
-    match (id(first), id(last)) {
-        (Some(first), Some(last)) if first <= last => Ok(first..=last),
-        _ => Err(Refused::invalid(
-            format!("invalid VLAN `{}`", text.escape_debug()),
-            "use IDs from 2 to 4094; omit the VLAN for untagged traffic",
-        )),
-    }
 }
 
 pub(super) fn check_options(state: &State, spec: &NetworkCreate) -> Result<(), Refused> {

@@ -25,7 +25,6 @@ use api::names::{Name, Ref};
 use api::pools::{Medium, PoolCreate, PoolKind, PoolPhase};
 use api::tasks::TaskKind;
 
-use crate::jobs::backups::targets;
 use crate::records::pools::datastore::DatastoreRecord;
 use crate::records::pools::phase;
 use crate::records::presence::{Missing, Presence};
@@ -143,7 +142,7 @@ pub(crate) fn create(
             "use that pool, or another export",
         ));
     }
-    targets::check_outside(step.state, &kind)?;
+    crate::rules::target_servers::check_outside(step.state, &kind)?;
     step.task_begin(task, TaskKind::PoolCreate, id.0)?;
     step.put_pool(PoolRecord {
         task: Some(task),

@@ -8,7 +8,6 @@ use api::names::{Name, Ref};
 use api::pools::{CephRbd, Iscsi, PoolKind, PoolPhase, PoolUpdate};
 
 use super::{block, datastore};
-use crate::jobs::backups::targets;
 use crate::records::pools::replicated;
 use crate::records::{Feature, Order, PoolRecord, Refused, State, VolumeRecord, refused};
 use crate::rules::vms::spec;
@@ -90,7 +89,7 @@ pub(crate) fn apply(step: &mut Step<'_>, id: PoolId, update: &PoolUpdate) -> Res
         let kind = reconnected(step.state, &pool, kind.clone())?;
         let moves = matches!(kind, PoolKind::Nfs { .. }) && kind != pool.kind;
         if moves && step.state.has(Feature::NfsAddresses) {
-            targets::check_outside(step.state, &kind)?;
+            crate::rules::target_servers::check_outside(step.state, &kind)?;
             check_idle(step.state, &pool)?;
         }
         pool.kind = kind;
