@@ -163,7 +163,7 @@ impl Usage {
     pub(crate) fn change(&mut self, old: Option<&VmRecord>, new: Option<&VmRecord>) {
         // Most changes are to how it runs. What it uses stays, and is in many more places.
         fn uses(vm: &VmRecord) -> impl PartialEq + '_ {
-            let devices = (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics);
+            let devices = (&vm.disks, &vm.boot, &vm.cdroms, &vm.nics, &vm.folders);
             (devices, &vm.affinity, vm.retained(), vm.snapshots.planned())
         }
         self.forecasts = Forecasts::default();

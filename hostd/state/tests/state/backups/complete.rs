@@ -27,7 +27,7 @@ fn with_folder(level: u32) -> (World, BackupId) {
     }
     world.ok(create);
     ready(&mut world, DOCS);
-    let fields = json!({"folders": [{"volume": "docs"}], "nics": []});
+    let fields = json!({"folders": [{"volume": "docs"}]});
     update_web(&mut world, fields);
     let backup = queue(&mut world, "web");
     let task = start(&mut world).task;
@@ -65,6 +65,11 @@ fn begin_with_folder(world: &mut World, backup: BackupId, spec: VmRestore) -> St
 fn finish(world: &mut World) {
     let job = commit(world);
     succeed(world, &job);
+    // The task waits for the deletion of the replaced disks.
+    let deleted = (world.state.volumes()).filter(|it| it.phase == VolumePhase::Deleting);
+    for volume in Vec::from_iter(deleted.map(|it| it.id)) {
+        world.ok(Command::VolumeRemoved { volume });
+    }
     assert_eq!(
         world.state.task(job.task).unwrap().phase,
         TaskPhase::Succeeded
