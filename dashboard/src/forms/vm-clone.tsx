@@ -51,12 +51,6 @@ export function VmCloneForm({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
         <PoolField same="Same as the source" host={vm.host} {...bind("pool")} />
         <HostField {...bind("host")} />
       </FieldRow>
-      {!vm.cloud_init && vm.nics.length > 0 && (
-        <p>
-          The clone keeps the guest’s name and addresses, so its network adapters are disconnected
-          unless the cluster assigns their addresses.
-        </p>
-      )}
       {vm.disks.some((disk) => !!disk.serial || !!disk.wwn) && (
         <Checkbox
           label="New disk serial numbers and WWNs"

@@ -251,13 +251,7 @@ pub(super) async fn vm_clone(call: Call) -> Result<Reply, ApiError> {
         let tpm =
             "the clone has a new, empty TPM and cannot unseal data sealed by the source VM's TPM";
         let dhcp = "cloud-init configures the clone for DHCP, not with the source VM's addresses";
-        let unplugged = "the clone has disconnected NICs: change the guest's name and addresses, \
-                         then connect them";
-        let warnings = [
-            vm.tpm.then_some(tpm),
-            is_static.then_some(dhcp),
-            (vm.nics.iter().any(|it| it.disconnected)).then_some(unplugged),
-        ];
+        let warnings = [vm.tpm.then_some(tpm), is_static.then_some(dhcp)];
         omitted.extend(warnings.into_iter().flatten().map(str::to_owned));
         omitted
     })

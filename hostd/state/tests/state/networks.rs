@@ -330,29 +330,6 @@ fn a_member_of_a_project_cannot_declare_the_gateway_through_cloud_init() {
 }
 
 #[test]
-fn a_clone_that_would_repeat_the_addresses_of_its_source_is_disconnected() {
-    for (level, has_seed, expected) in [(7, false, false), (8, false, true), (8, true, false)] {
-        let mut world = World::furnished();
-        world.ok(Command::LevelRaise { level });
-        let office = add_network(&mut world, uplink("lan"), json!({}));
-        let mut source = vm_on(WEB, "web", &[office, LAN]);
-        if let Command::VmCreate { spec, .. } = &mut source {
-            spec.cloud_init = has_seed.then(|| from_value(json!({})).unwrap());
-        }
-        world.ok(source);
-        world.ok(Command::VmClone {
-            vm: DB,
-            of: WEB,
-            spec: from_value(json!({"name": "db"})).unwrap(),
-            volumes: Vec::new(),
-            macs: vec!["52:4c:51:00:00:08".into(), "52:4c:51:00:00:09".into()],
-        });
-        let nics = world.vm(DB).nics.iter().map(|it| it.disconnected);
-        assert_eq!(Vec::from_iter(nics), [expected, false]);
-    }
-}
-
-#[test]
 fn vms_that_a_host_local_network_cannot_connect_are_misplaced() {
     for (host, apart, is_split) in [
         ("alpha", None, false),

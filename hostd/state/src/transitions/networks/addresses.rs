@@ -22,7 +22,7 @@ pub(crate) type Assignments = BTreeMap<String, Ipv4Addr>;
 
 impl NetworkRecord {
     /// The subnet, if the network assigns addresses.
-    pub(crate) fn assigning_subnet(&self) -> Option<Subnet> {
+    fn assigning_subnet(&self) -> Option<Subnet> {
         let has_dhcp = matches!(self.kind, NetworkKind::Isolated { dhcp: true, .. });
         self.subnet().filter(|_| has_dhcp || self.options.overlay)
     }

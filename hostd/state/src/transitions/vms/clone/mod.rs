@@ -83,14 +83,7 @@ pub(crate) fn clone(
     }
     let mut nics = Vec::from_iter(vm.nics.iter().map(config::anonymous_nic));
     (nics.iter_mut()).for_each(|nic| nic.omit(&|it| it.clone == Transfer::Omit));
-    let mut nics = spec::nics(state, (minted.vm, vm.os), &nics, minted.macs)?;
-    // Without a seed, the clone boots with the addresses that are set in the source's guest.
-    if vm.cloud_init_record().is_none() && state.has(Feature::SafeCopies) {
-        for nic in &mut nics {
-            let network = state.network(nic.network);
-            nic.disconnected |= network.is_some_and(|it| it.assigning_subnet().is_none());
-        }
-    }
+    let nics = spec::nics(state, (minted.vm, vm.os), &nics, minted.macs)?;
     step.tasks_fit(volumes.iter().filter_map(|volume| volume.task))?;
     if snapshot.is_none() && vm.is_up() && !volumes.is_empty() {
         live::take_snapshot(step, vm.id, minted.vm, &mut volumes)?;
