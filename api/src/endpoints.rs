@@ -41,6 +41,8 @@ pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 pub const IDEMPOTENCY_KEY_LEN_MAX: usize = 128;
 /// Reply header: the revision that this reply reflects, or that this write made.
 pub const REVISION: &str = "lqx-revision";
+/// Reply header: the host has no quorum, so its state may be outdated.
+pub const STALE: &str = "lqx-stale";
 /// Reply header: the request's id, as in errors, log and audit records.
 pub const REQUEST_ID: &str = "lqx-request-id";
 /// Reply header: the number of list items that match the filters, before paging.

@@ -248,7 +248,9 @@ impl Appliance {
     /// A client of it.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let pinned: Fingerprint = fingerprint(&self.fingerprint)?;
-        let client = Client::https(&self.address, pinned)?.on_unknown(warn_of_newer_host);
+        let client = Client::https(&self.address, pinned)?
+            .on_unknown(warn_of_newer_host)
+            .on_stale(warn_of_stale_state);
         Ok(client.with_token(self.token.clone()))
     }
 }
@@ -263,6 +265,13 @@ fn warn_of_newer_host(unknown: &[Unknown]) {
              update lqx",
             joined(names)
         ));
+    });
+}
+
+fn warn_of_stale_state() {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        note("warning: the host has no quorum, so this may be outdated; see `lqx alerts`");
     });
 }
 

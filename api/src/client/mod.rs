@@ -133,6 +133,7 @@ pub struct Client {
     ask_for_consent: Option<fn(&ApiError) -> bool>,
     reply_within: Duration,
     report_unknown: fn(&[Unknown]),
+    report_stale: fn(),
 }
 
 impl std::fmt::Debug for Client {
@@ -170,6 +171,7 @@ impl Client {
             ask_for_consent: None,
             reply_within: Duration::from_secs(75),
             report_unknown: |_| {},
+            report_stale: || {},
         }
     }
 
@@ -200,6 +202,12 @@ impl Client {
     /// with consent.
     pub fn asking_for_consent(mut self, ask: Option<fn(&ApiError) -> bool>) -> Self {
         self.ask_for_consent = ask;
+        self
+    }
+
+    /// Calls `report` for each successful reply of a host that has no quorum.
+    pub fn on_stale(mut self, report: fn()) -> Self {
+        self.report_stale = report;
         self
     }
 
@@ -359,6 +367,9 @@ impl Client {
     /// Takes a reply whole, gives the connection back, and tells success from refusal.
     async fn receive(&self, reply: ReplyStream) -> Result<Bytes, ClientError> {
         let ReplyStream { reply, sender } = reply;
+        if reply.status().is_success() && reply.headers().contains_key(crate::endpoints::STALE) {
+            (self.report_stale)();
+        }
         let (status, bytes) = collect(reply).await?;
         self.connections.give_back(sender);
         if status.is_success() {

@@ -131,12 +131,15 @@ fn a_rebooting_host_suspends_a_guest_that_ignores_the_shutdown() {
 fn a_host_goes_down_only_by_name_and_with_a_quorum_left() {
     let mut lab = Lab::start(3);
     lab.prints(2, "host reboot", "name the host");
-    lab.cluster.hosts[2].stop();
-    assert!(eventually(|| {
-        let mut lqx = lab.spawn("host list");
-        lqx.status() == Some(0) && lqx.text().contains("unreachable")
-    }));
+    // The state shows this host as up for several more seconds.
+    lab.ok("host power-off dev-3");
     lab.prints(1, "host power-off dev-2", "no quorum");
+
+    assert!(!lab.ok("host list").contains("outdated"));
+    lab.cluster.hosts[1].stop();
+    assert!(eventually(|| lab
+        .ok("host list")
+        .contains("may be outdated")));
 }
 
 #[test]

@@ -156,6 +156,10 @@ impl SystemApi for Draining {
         self.switch.borrow().status.clone()
     }
 
+    fn is_going_down(&self) -> bool {
+        self.switch.borrow().action.is_some()
+    }
+
     fn update(&self, file: Upload) -> BoxFuture<'_, Result<HostUpdate, ApiError>> {
         self.machine.update(file)
     }

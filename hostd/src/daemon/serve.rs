@@ -89,6 +89,7 @@ impl Daemon {
                 .service()
                 .merge(self.balancer.service())
                 .merge(self.monitor.service())
+                .merge(http::going_down::service(self.context.system.clone()))
                 .merge(self.replicator.service())
                 .merge(self.updates.service())
                 .merge(self.keys.service())

@@ -39,6 +39,11 @@ pub trait SystemApi: Send + Sync {
         None
     }
 
+    /// Whether the host has accepted a reboot or power-off, and not abandoned it.
+    fn is_going_down(&self) -> bool {
+        false
+    }
+
     /// Takes another version of the operating system, which is started next. An error leaves the one that runs as the next one, too.
     fn update(&self, file: Upload) -> BoxFuture<'_, Result<HostUpdate, ApiError>>;
 

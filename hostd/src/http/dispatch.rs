@@ -78,7 +78,7 @@ pub(super) async fn answer(target: Target, request: Request<Body>) -> Response {
     let context = target.context.clone();
     let admitted = async { admit_and_run(target, id, from, asked?, request).await };
     let work = AssertUnwindSafe(admitted).catch_unwind();
-    let response = async {
+    let mut response = async {
         let done = match work.await {
             Ok(done) => done,
             Err(_) => Err(internal(
@@ -93,6 +93,14 @@ pub(super) async fn answer(target: Target, request: Request<Body>) -> Response {
     }
     .instrument(span)
     .await;
+    // The lease outlasts an election.
+    if let Some(cluster) = &context.cluster
+        && !cluster.is_ready()
+        && *cluster.lease().borrow() <= vmm::lease::now_ms()
+    {
+        let name = HeaderName::from_static(api::endpoints::STALE);
+        response.headers_mut().insert(name, 1.into());
+    }
     context
         .metrics
         .request(endpoint.name, response.status().as_u16(), began.elapsed());

@@ -32,6 +32,7 @@ mod agent;
 mod crash;
 mod events;
 mod floor;
+pub(crate) mod going_down;
 mod screenshot;
 mod stream;
 

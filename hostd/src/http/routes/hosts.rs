@@ -121,12 +121,14 @@ pub(super) async fn host_loss_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 /// Whether the other hosts would lose their quorum without this one.
-pub(super) fn holds_quorum(cluster: &Cluster, host: HostId) -> bool {
-    let voting = cluster.voting();
-    cluster.read(|state| {
-        let others_run = state.hosts().any(|it| it.id != host && it.is_up());
-        others_run && !decides_without(state, host, &voting)
-    })
+pub(super) async fn holds_quorum(call: &Call, cluster: &Cluster, host: HostId) -> bool {
+    let staying = crate::http::going_down::staying(&call.context, cluster).await;
+    let voters = cluster.voting().into_iter();
+    let voters = Vec::from_iter(voters.filter(|it| it.1 != Voting::Learns).map(|it| it.0));
+    let left = voters
+        .iter()
+        .filter(|it| **it != host && staying.contains(it));
+    !staying.is_empty() && 2 * left.count() <= voters.len()
 }
 
 /// Those that vote and are up are a majority without this one.

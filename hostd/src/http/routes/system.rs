@@ -141,7 +141,7 @@ pub(super) async fn permit_power(call: &Call) -> Result<(), ApiError> {
         return super::replicated::permit_stop(call, Some(host), true).await;
     }
     let mut dangers = Vec::new();
-    if super::hosts::holds_quorum(cluster, host) {
+    if super::hosts::holds_quorum(call, cluster, host).await {
         let danger = "without this host the cluster has no quorum: nothing could be changed, and \
                       protected VMs would pause";
         dangers.push(danger.to_owned());
