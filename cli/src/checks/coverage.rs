@@ -41,6 +41,10 @@ const WITHOUT_COMMAND: &[(&str, &str)] = &[
     ("vm_snapshot_list", IN_THE_VM),
     ("vm_snapshot_get", IN_THE_VM),
     ("vm_snapshot_revert", "`vm_snapshot_restore` does the same"),
+    (
+        "recovery_plan_failback",
+        "`recovery_plan_take_back` does the same",
+    ),
     ("setup_get", NO_USERS_YET),
     ("system_join_get", NO_USERS_YET),
     ("system_join_cancel", NO_USERS_YET),

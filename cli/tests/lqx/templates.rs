@@ -163,7 +163,9 @@ fn cloud_init_is_set_changed_cloned_and_removed() {
 
     lab.ok("vm cloud-init set web_01 --hostname web-01");
     assert_eq!(show("web_01"), first);
-    lab.ok("vm cloud-init set web_01 --ssh-key id.pub --ip 192.0.2.5/24");
+    let change = "vm cloud-init set web_01 --ssh-key id.pub --ip 192.0.2.5/24";
+    lab.prints(1, change, "unchanged user data");
+    lab.ok(&format!("{change} --accept-risk"));
     let changed = show("web_01");
     assert_ne!(changed["instance_id"], first["instance_id"]);
     assert_eq!(changed["has_user_data"], true);

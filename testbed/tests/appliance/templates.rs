@@ -245,7 +245,9 @@ fn template_clone_keeps_its_seed_media_through_a_live_migration() -> Result<()> 
 
         // The destination generates the seed from the current settings.
         let changed = serde_json::from_value(serde_json::json!({"hostname": "shop"}))?;
-        api.vm_cloud_init_set(vm.id, &changed).await?;
+        (api.clone().accepting_risk(true))
+            .vm_cloud_init_set(vm.id, &changed)
+            .await?;
         let anywhere = serde_json::from_value(serde_json::json!({}))?;
         let migration = eventually("the VM can migrate", COMMAND, async || {
             Ok(Some(api.vm_migrate(vm.id, &anywhere).await?))

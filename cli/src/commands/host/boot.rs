@@ -86,6 +86,9 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::RecoveryKey { host: None, .. } => {
             let keys = client.cluster_recovery_keys().await?.keys;
+            if keys.is_empty() {
+                note("no host is encrypted, which needs a TPM 2.0 during its installation");
+            }
             output.list(&keys, &["host", "recovery key", "stored"], |it| {
                 vec![
                     it.name.to_string(),

@@ -18,9 +18,9 @@ const NOT_ISCSI: [&str; 5] = ["nfs", "monitors", "encrypt", "reserve", "rebuild_
 #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
 #[command(override_usage = "lqx pool set <OPTIONS> <POOL>")]
 #[command(after_help = "\
-The storage must hold the same data. A new NFS address takes effect when a host reboots, and new
-Ceph settings when a VM starts or migrates. A host uses new CHAP credentials once it has no LUN in use.
-A new Ceph monitor or iSCSI portal requires the pool's secrets again.
+The storage must hold the same data. An NFS address changes only while no VM uses the pool. New
+Ceph settings take effect when a VM starts or migrates. A host uses new CHAP credentials once it has
+no LUN in use. A new Ceph monitor or iSCSI portal requires the pool's secrets again.
 
 Examples:
   lqx pool set shared --name archive

@@ -288,7 +288,8 @@ impl Found<'_> {
             let plain = written(new).filter(|it| !self.after.is_encrypted(*it));
             for volume in Vec::from_iter(plain.filter_map(|it| self.after.volume(it))) {
                 let message = format!(
-                    "encrypted VM `{name}` would get the unencrypted disk `{}`",
+                    "encrypted VM `{name}` would get the unencrypted disk `{}`, which `lqx volume \
+                     move --encrypt` can convert",
                     volume.name
                 );
                 self.add(EffectKind::Exposes, id, message, true);

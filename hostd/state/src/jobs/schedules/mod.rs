@@ -207,7 +207,7 @@ fn check(spec: &ScheduleSpec, old: Option<&ActionSchedule>) -> Result<(), Refuse
     let problem = if old.is_some_and(|it| it.spec.action != spec.action) {
         "the action of a schedule cannot be changed"
     } else if is_snapshot && !has_retention {
-        "a snapshot schedule needs a retention rule, such as keeping the last 7"
+        "a snapshot schedule needs a retention rule, such as keeping the last 7 (`--keep-last 7`)"
     } else if !is_snapshot && (has_retention || spec.expire_seconds > 0 || spec.quiesce.is_some()) {
         "retention, expiry and quiescing apply only to snapshot schedules"
     } else if spec.timeout_seconds > 0 && !runs::powers_off(spec.action) {
