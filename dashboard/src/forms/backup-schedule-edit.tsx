@@ -46,6 +46,8 @@ export function BackupScheduleForm({ schedule }: { schedule?: BackupSchedule }) 
     vms,
     tags,
     scope: scope.all || scope.projects.length > 0 || schedule?.scope ? scope : undefined,
+    // A new schedule leaves the default, which is true, to the API.
+    quiesce: !schedule && values.quiesce ? undefined : values.quiesce,
     boot_test_seconds: values.boot_test ? values.boot_test_seconds : undefined,
     timing: timing.value,
     // UTC is the default.
