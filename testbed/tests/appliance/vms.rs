@@ -21,8 +21,10 @@ use testbed::guest::{
     demonstration_with_disk, initramfs_with, metrics_with_web, phase, powered_off, start,
     start_in_time, throttled,
 };
-use testbed::lab::{Appliance, BOOT, hexadecimal, lab_test};
+use testbed::lab::{Appliance, BOOT, NETWORK, hexadecimal, lab_test};
+use testbed::lqx::Lqx;
 use testbed::media::{self, packed};
+use testbed::nfs::{ADDRESS, BACKUPS};
 
 /// Less than a guest writes at once.
 fn slow() -> RateLimits {
@@ -288,6 +290,7 @@ fn two_vms_talk_to_each_other_and_share_a_folder() -> Result<()> {
         async |lab| {
             let file = lab.file("initrd");
             fs::write(&file, initramfs_with(&["virtiofs"], |_, _| Ok(()))?)?;
+            lab.nfs_server()?;
             let appliance = lab.prepared().await?;
             let uploaded = appliance.upload("drivers", ImageKind::Initrd, &file);
             uploaded.await?;
@@ -333,6 +336,25 @@ fn two_vms_talk_to_each_other_and_share_a_folder() -> Result<()> {
             first.run("echo late >&4", secs(120)).await?;
             let seen = second.run("cat /docs/log", secs(60)).await?;
             ensure!(seen == "early\nlate", "{seen}");
+
+            // A backup contains the folder, and a restore gives the copy a folder of its own.
+            let lqx = Lqx::find(lab)?;
+            lqx.login(lab, 0)?;
+            let target = format!("backup target add vault --nfs {ADDRESS}:{BACKUPS}");
+            let target = format!("{target} --passphrase-stdin");
+            lqx.told(&target, "correct horse battery\n")?;
+            let backup = lqx.json("backup create two")?;
+            let backup = backup["id"].as_str().context("no backup ID")?;
+            second.run("echo newer >>/docs/log", secs(60)).await?;
+            lqx.ends(0, "vm power-off one")?;
+            let restore = format!("backup restore {backup} --name copy --map {NETWORK}={NETWORK}");
+            lqx.ends(0, &format!("{restore} --start"))?;
+            let mut copy = GuestConsole::open(&api, api.vm_get("copy").await?.id).await?;
+            copy.ready(secs(240)).await?;
+            let mount = format!("{LOAD_DRIVERS}; mkdir /docs && mount -t virtiofs docs /docs");
+            copy.run(&mount, secs(60)).await?;
+            let seen = copy.run(look, secs(60)).await?;
+            ensure!(seen == "early\nlate\n1000:7:600", "{seen}");
             Ok(())
         },
     )
