@@ -43,7 +43,7 @@ pub enum Event {
     /// The daemon refused an action.
     Refused(ApiError),
     /// The daemon refused a power action that can be forced.
-    Unsafe(super::action::Action, ApiError),
+    Unsafe(Box<super::action::Action>, ApiError),
     /// The credentials of a sign-in, and the reason if it failed.
     SignIn(SignIn, Result<(), String>),
     /// The password of a sign-in is correct, but the account also requires a one-time code.

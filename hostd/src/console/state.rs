@@ -181,7 +181,7 @@ impl State {
                     .as_ref()?
                     .host
                     .filter(|_| self.screen == Screen::Power)?;
-                self.force_offered = match action {
+                self.force_offered = match *action {
                     Action::Power(power) => Some(Action::PowerForce(host, power)),
                     Action::Rollback(_) => Some(Action::RollbackForce(host)),
                     _ => None,

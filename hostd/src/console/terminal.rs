@@ -355,7 +355,7 @@ async fn perform(client: &Client, action: Action, events: &mpsc::SyncSender<Even
     match outcome {
         Ok(sentence) => Event::Accepted(sentence.to_owned()),
         Err(ClientError::Refused { error, .. }) if error.code == ErrorCode::UnsafeToStop => {
-            Event::Unsafe(action, error)
+            Event::Unsafe(Box::new(action), error)
         }
         Err(ClientError::Refused { error, .. }) => Event::Refused(error),
         Err(error) => failed(&error, "Try again."),

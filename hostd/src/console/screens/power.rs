@@ -69,7 +69,10 @@ mod tests {
         assert_eq!(state.on_key(Key::Char('f')), None);
         let cause = "pool `fast` would become unavailable without this host; ".repeat(10);
         let refusal = ApiError::new(ErrorCode::UnsafeToStop, cause, "wait, or use --force");
-        state.on(Event::Unsafe(Action::Power(Reboot), refusal.clone()));
+        state.on(Event::Unsafe(
+            Box::new(Action::Power(Reboot)),
+            refusal.clone(),
+        ));
         let screen = rendered(&state);
         assert!(
             screen.contains("--force") && screen.contains("Press f"),
@@ -77,7 +80,7 @@ mod tests {
         );
         assert_eq!(state.on_key(Key::Enter), None);
         assert_eq!(state.on_key(Key::Char('f')), None);
-        state.on(Event::Unsafe(Action::Power(Reboot), refusal));
+        state.on(Event::Unsafe(Box::new(Action::Power(Reboot)), refusal));
         assert_eq!(
             state.on_key(Key::Char('f')),
             Some(Action::PowerForce(host, Reboot))
