@@ -1,18 +1,15 @@
-//! The ATA command set of a disk (ACS-2 §7): decodes commands and builds the IDENTIFY DEVICE data.
+//! The ATA command set of a disk (ACS-2 §7): decodes commands into requests.
 
 use serde::{Deserialize, Serialize};
 
-use super::identity::text;
-use super::ncq::{DEPTH, WRITE_QUEUED};
-use crate::config::DiskIdentity;
-use crate::disk::{Access, Blocks};
+use super::ncq::WRITE_QUEUED;
+use crate::disk::Access;
 
 /// The geometry for CHS addresses.
-const HEADS: u64 = 16;
-const SECTORS_PER_TRACK: u64 = 63;
-const CYLINDERS_MAX: u64 = 16_383;
+pub(super) const HEADS: u64 = 16;
+pub(super) const SECTORS_PER_TRACK: u64 = 63;
 /// Sectors per block of READ MULTIPLE and WRITE MULTIPLE.
-const MULTIPLE: u16 = 16;
+pub(super) const MULTIPLE: u16 = 16;
 /// In the device register: the address is an LBA.
 const LBA_MODE: u8 = 1 << 6;
 /// In the device register of a queued command: forced unit access.
@@ -185,89 +182,5 @@ impl DiskSettings {
             true => Ok(Sectors { first, count }),
             false => Err(ID_NOT_FOUND),
         }
-    }
-
-    /// The IDENTIFY DEVICE data (ACS-2 §7.17.7).
-    pub fn identify(
-        &self,
-        serial: &str,
-        identity: &DiskIdentity,
-        blocks: Blocks,
-        ncq: bool,
-    ) -> Vec<u8> {
-        /// Marks words 83, 84, 87 and 106 as valid.
-        const VALID: u16 = 1 << 14;
-        /// Word 82: power management, look-ahead and NOP.
-        const FEATURES: u16 = 1 << 3 | 1 << 6 | 1 << 14;
-        const WRITE_CACHE: u16 = 1 << 5;
-        /// Word 83: 48-bit addresses, FLUSH CACHE and FLUSH CACHE EXT.
-        const COMMANDS: u16 = 1 << 10 | 1 << 12 | 1 << 13;
-        const FUA: u16 = 1 << 6;
-        const WWN: u16 = 1 << 8;
-
-        let mut words = [0u16; 256];
-        let mut number = |at: usize, len: usize, value: u64| {
-            for (index, word) in words[at..at + len].iter_mut().enumerate() {
-                *word = (value >> (16 * index)) as u16;
-            }
-        };
-        // The default and the current geometry, and the capacity for each kind of address.
-        let cylinders = (self.sectors / (HEADS * SECTORS_PER_TRACK)).clamp(1, CYLINDERS_MAX);
-        for (default, current, value) in [(1, 54, cylinders), (3, 55, HEADS), (6, 56, 63)] {
-            number(default, 1, value);
-            number(current, 1, value);
-        }
-        number(57, 2, cylinders * HEADS * SECTORS_PER_TRACK);
-        number(60, 2, self.sectors.min((1 << 28) - 1));
-        number(100, 4, self.sectors.min((1 << 48) - 1));
-        words[106] = VALID;
-        if blocks.logical > 512 {
-            words[106] |= 1 << 12;
-            words[117] = (blocks.logical / 2) as u16;
-        }
-        if blocks.physical > blocks.logical {
-            words[106] |= 1 << 13 | (blocks.physical / blocks.logical).ilog2().min(15) as u16;
-        }
-        // A fixed disk.
-        words[0] = 1 << 6;
-        text(&mut words[10..20], serial);
-        text(&mut words[23..27], "1.0");
-        text(&mut words[27..47], "limiquantix SATA disk");
-        (words[47], words[59]) = (0x8000 | MULTIPLE, 0x100 | MULTIPLE);
-        // DMA, LBA and IORDY; words 54 to 58, 64 to 70 and 88 are valid.
-        (words[49], words[50], words[53]) = (1 << 8 | 1 << 9 | 1 << 11, VALID, 0b111);
-        // Multiword DMA 0 to 2, PIO 3 and 4 and their cycle times; Ultra DMA 5 is selected.
-        (words[63], words[64], words[88]) = (7, 3, 0x3f | 1 << 13);
-        words[65..69].fill(120);
-        // First-generation Serial ATA; ATA/ATAPI-4 to ATA8-ACS.
-        (words[76], words[80]) = (1 << 1, 0x1f0);
-        let cache = if self.write_through { 0 } else { WRITE_CACHE };
-        (words[82], words[85]) = (FEATURES | WRITE_CACHE, FEATURES | cache);
-        (words[83], words[86]) = (VALID | COMMANDS, COMMANDS);
-        (words[84], words[87]) = (VALID | FUA, VALID | FUA);
-        // TRIM, with one block of ranges.
-        (words[105], words[169]) = (1, 1);
-        if ncq {
-            // The queue depth, queuing itself, and general purpose logging for its error log.
-            words[75] = DEPTH as u16 - 1;
-            words[76] |= 1 << 8;
-            words[84] |= 1 << 5;
-            words[87] |= 1 << 5;
-        }
-        for (field, own) in [(10..20, &identity.serial), (27..47, &identity.product)] {
-            if !own.is_empty() {
-                text(&mut words[field], own);
-            }
-        }
-        if let [a, b, c, d, e, f, g, h] = identity.wwn[..] {
-            words[108..112]
-                .copy_from_slice(&[[a, b], [c, d], [e, f], [g, h]].map(u16::from_be_bytes));
-            words[84] |= WWN;
-            words[87] |= WWN;
-        }
-        words[255] = 0xa5;
-        let mut bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
-        bytes[511] = bytes.iter().fold(0u8, |sum, byte| sum.wrapping_sub(*byte));
-        bytes
     }
 }

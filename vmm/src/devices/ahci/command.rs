@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
+use zerocopy::{FromZeros, IntoBytes};
 
+use super::layout::{CommandHeader, Region};
 use crate::disk::IoVec;
 use crate::memory::GuestMemory;
 
-/// Bytes of a scatter entry (AHCI 1.3.1 §4.2.3.3).
-const ENTRY_BYTES: u64 = 16;
 /// Where the entries begin in a command table.
 const ENTRIES: u64 = 0x80;
 /// Where the packet is.
@@ -32,10 +32,9 @@ pub struct Command {
 impl Command {
     /// Reads the command whose header is at `header`. None if what is there is not a command.
     pub fn read(memory: &GuestMemory, header: u64) -> Result<Option<Self>, GuestMemoryError> {
-        let mut words = [0; 16];
-        memory.read_slice(&mut words, GuestAddress(header))?;
-        let [_, _, e0, e1, _, _, _, _, table @ ..] = words;
-        let table = u64::from_le_bytes(table) & !0x7f;
+        let (at, mut header) = (GuestAddress(header), CommandHeader::new_zeroed());
+        memory.read_slice(header.as_mut_bytes(), at)?;
+        let table = header.table.get() & !0x7f;
         let mut start = [0; PACKET + 16];
         memory.read_slice(&mut start, GuestAddress(table))?;
         let (fis, rest) = start.split_at(PACKET);
@@ -49,7 +48,7 @@ impl Command {
             fis,
             packet,
             table,
-            entries: u16::from_le_bytes([e0, e1]),
+            entries: header.entries.get(),
         };
         Ok((fis[0] == REGISTER_H2D).then_some(command))
     }
@@ -147,14 +146,12 @@ impl Scatter {
         let Some(left) = self.entries.checked_sub(1) else {
             return Ok(false);
         };
-        let mut entry = [0; ENTRY_BYTES as usize];
+        let mut entry = Region::new_zeroed();
         self.memory
-            .read_slice(&mut entry, GuestAddress(self.next))?;
-        let [a0, a1, a2, a3, a4, a5, a6, a7, _, _, _, _, count @ ..] = entry;
-        let address = u64::from_le_bytes([a0, a1, a2, a3, a4, a5, a6, a7]);
-        self.place = (address, (u32::from_le_bytes(count) & COUNT_MASK) + 1);
+            .read_slice(entry.as_mut_bytes(), GuestAddress(self.next))?;
+        self.place = (entry.address.get(), (entry.count.get() & COUNT_MASK) + 1);
         self.entries = left;
-        self.next = self.next.wrapping_add(ENTRY_BYTES);
+        self.next = self.next.wrapping_add(size_of::<Region>() as u64);
         Ok(true)
     }
 

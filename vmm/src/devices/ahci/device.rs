@@ -3,11 +3,9 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use kvm_ioctls::VmFd;
 use serde::{Deserialize, Serialize};
-use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use super::ata::DiskSettings;
 use super::disk::{DiskWorker, SataConfig};
@@ -15,10 +13,12 @@ use super::hba::{BAR_SIZE, Hba, HbaState, PORTS_MAX};
 use super::medium::Medium;
 use super::packet::Drive;
 use super::window::{Mapper, Page, Window};
-use super::worker::Shared;
+use super::worker::{CdromWorker, Shared};
 use crate::config::DiskIdentity;
 use crate::devices::common::Controls;
+use crate::devices::common::event_loop::Events;
 use crate::devices::common::resize::Size;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::disk::DiskBackend;
 use crate::interrupt::{InterruptError, Interrupts};
 use crate::memory::GuestMemory;
@@ -31,7 +31,6 @@ use crate::pci::intx::IntxLine;
 use crate::pci::msi::Msi;
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::seccomp::{self, ThreadKind};
 
 /// The registers' BAR (AHCI 1.3.1 §2.1.11: ABAR).
 const BAR: u8 = 5;
@@ -115,9 +114,11 @@ pub type DiskCounters = Vec<(&'static str, Counter)>;
 
 /// The controller with its drives.
 pub struct Ahci {
+    /// The first fields, so that the thread ends before the function is dropped.
+    disk_worker: Option<WorkerThread<DiskWorker>>,
+    _cdrom_worker: Option<WorkerThread<CdromWorker>>,
     pci: Function,
     shared: Arc<Shared>,
-    worker: Option<JoinHandle<()>>,
     /// For a disk: the way to ask its worker for a flush.
     disk: Option<Arc<Size>>,
     window: Option<Window>,
@@ -133,10 +134,10 @@ impl Ahci {
         bar_address: u64,
     ) -> Result<Self, CreateAhciError> {
         let mut ahci = Self::without_worker(media, memory, interrupts, bar_address)?;
-        let shared = Arc::clone(&ahci.shared);
-        let builder = std::thread::Builder::new().name("cdrom".to_owned());
-        let thread = seccomp::spawn(ThreadKind::Worker, builder, move || shared.serve());
-        ahci.worker = Some(thread.map_err(CreateAhciError::Thread)?);
+        let (shared, bell) = (Arc::clone(&ahci.shared), Arc::clone(&ahci.shared.bell));
+        let events = Events::new().map_err(CreateAhciError::Thread)?;
+        let thread = WorkerThread::spawn("cdrom", CdromWorker { shared, events }, bell);
+        ahci._cdrom_worker = Some(thread.map_err(CreateAhciError::Thread)?);
         Ok(ahci)
     }
 
@@ -154,7 +155,7 @@ impl Ahci {
         let drives: Result<_, _> = media.into_iter().map(drive).collect();
         let msi = Msi::new(interrupts)?;
         let hba = Hba::new(drives.map_err(CreateAhciError::Medium)?, msi.line());
-        Self::with_shared(Shared::new(hba, memory), msi, (BusKind::Root, bar_address))
+        Self::with_hba(hba, memory, msi, (BusKind::Root, bar_address))
     }
 
     /// A controller with one disk on `backend`, the disk's controls, and its counters. The
@@ -202,11 +203,11 @@ impl Ahci {
     pub(super) fn start_worker(
         &mut self,
         id: &str,
-        mut worker: DiskWorker,
+        worker: DiskWorker,
     ) -> Result<(), CreateAhciError> {
-        let builder = std::thread::Builder::new().name(format!("disk-{id}"));
-        let thread = seccomp::spawn(ThreadKind::Worker, builder, move || worker.serve());
-        self.worker = Some(thread.map_err(CreateAhciError::Thread)?);
+        let bell = Arc::clone(&self.shared.bell);
+        let thread = WorkerThread::spawn(&format!("disk-{id}"), worker, bell);
+        self.disk_worker = Some(thread.map_err(CreateAhciError::Thread)?);
         Ok(())
     }
 
@@ -223,17 +224,16 @@ impl Ahci {
             write_through: false,
         };
         let hba = Hba::with_disk(settings, config.ncq, msi.line(), config.resets.clone());
-        let mut shared = Shared::new(hba, memory);
-        shared.bell = Some(EventFd::new(EFD_NONBLOCK).map_err(CreateAhciError::Thread)?);
-        let mut ahci = Self::with_shared(shared, msi, place)?;
+        let mut ahci = Self::with_hba(hba, memory, msi, place)?;
         let worker = DiskWorker::new(config, backend, Arc::clone(&ahci.shared));
         let worker = worker.map_err(CreateAhciError::Thread)?;
         ahci.disk = Some(worker.size());
         Ok((ahci, worker))
     }
 
-    fn with_shared(
-        shared: Shared,
+    fn with_hba(
+        hba: Hba,
+        memory: Arc<GuestMemory>,
         msi: Msi,
         (bus, bar_address): (BusKind, u64),
     ) -> Result<Self, CreateAhciError> {
@@ -250,8 +250,9 @@ impl Ahci {
         pci.add_express_on(bus)?;
         Ok(Self {
             pci,
-            shared: Arc::new(shared),
-            worker: None,
+            shared: Arc::new(Shared::new(hba, memory).map_err(CreateAhciError::Thread)?),
+            disk_worker: None,
+            _cdrom_worker: None,
             disk: None,
             window: None,
         })
@@ -351,11 +352,13 @@ impl Persist for Ahci {
     type State = AhciState;
 
     fn save(&mut self) -> Result<AhciState, SavePartError> {
-        self.shared.stand();
+        self.shared.pause();
         if let Some(disk) = &self.disk {
             let wake = || {
                 self.shared.wake();
-                self.worker.as_ref().is_some_and(|it| !it.is_finished())
+                self.disk_worker
+                    .as_ref()
+                    .is_some_and(WorkerThread::is_running)
             };
             disk.flush(wake).map_err(SavePartError::Flush)?;
         }
@@ -385,10 +388,5 @@ impl Drop for Ahci {
         // Before the wait for the storage, and while the interrupt still reserves its number.
         self.window = None;
         self.shared.hba().over = true;
-        self.shared.wake();
-        if let Some(worker) = self.worker.take() {
-            // A worker that panicked has nothing left to end.
-            let _ = worker.join();
-        }
     }
 }

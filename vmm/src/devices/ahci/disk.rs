@@ -22,10 +22,11 @@ use super::worker::{ABORTED, End, Shared, Stopped};
 use crate::config::{DiskIdentity, RateLimits};
 use crate::devices::common::Controls;
 use crate::devices::common::disk_metrics::BlockCounters;
-use crate::devices::common::polling::Polling;
+use crate::devices::common::event_loop::{self, EventHandler, Events, Next, WAKE};
 use crate::devices::common::resize::{Resizer, Size};
 use crate::devices::common::throttle::Throttle;
-use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::common::wait::Trigger;
+use crate::devices::common::worker_thread::DeviceWorker;
 use crate::disk::transfer::{Ended, Transfer};
 use crate::disk::{Access, Blocks, DiskBackend, DiskOp, IoVec};
 use crate::pause::Resets;
@@ -40,8 +41,6 @@ const UNCORRECTABLE: u8 = 0x40;
 /// The delay before a failed system call is repeated.
 const RETRY: Duration = Duration::from_millis(1);
 
-/// Events that need no action besides the next look at the controller and the backend.
-const WAKE: u64 = 0;
 const LIMIT: u64 = 1;
 const SIZE: u64 = 2;
 
@@ -81,11 +80,47 @@ pub struct DiskWorker {
     size: Arc<Size>,
     throttle: Throttle,
     counters: BlockCounters,
-    waiter: Waiter,
-    polling: Polling,
+    events: Events,
     buffer: Vec<u8>,
     transfer: Transfer,
     queue: Queue,
+}
+
+impl EventHandler for DiskWorker {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
+    }
+
+    fn process(&mut self) -> io::Result<Next> {
+        // A command's wait can consume a wake-up, so the loop sleeps only after an idle step.
+        Ok(match self.step() {
+            true => Next::Repeat,
+            false => Next::for_disk(self.queue.in_flight.count_ones() as usize),
+        })
+    }
+
+    fn event(&mut self, token: u64) -> io::Result<()> {
+        if token == LIMIT {
+            self.throttle.woken();
+        } else {
+            let (mut size, sector) = (self.size.get(), self.blocks.logical.into());
+            self.size.grow(&mut size, sector, self.backend.as_mut());
+        }
+        Ok(())
+    }
+}
+
+impl DeviceWorker for DiskWorker {
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.counters.faults.report_exit(&error);
+        }
+        // Abandons the queued commands, so that `advance_queue` waits for them.
+        self.shared.hba().over = true;
+        while self.advance_queue() {}
+    }
 }
 
 impl DiskWorker {
@@ -99,11 +134,10 @@ impl DiskWorker {
         let size = Size::new(backend.size() / sector * sector)?;
         let counters = BlockCounters::new(&config.id);
         let throttle = counters.throttle(&config.limits, Clock::monotonic())?;
-        let waiter = Waiter::new()?;
-        for event in shared.bell.iter().chain([backend.completion_event()]) {
-            waiter.add(event, WAKE, Trigger::Edge)?;
-        }
-        throttle.watch(&waiter, LIMIT)?;
+        let events = Events::new()?;
+        let waiter = &events.waiter;
+        waiter.add(backend.completion_event(), WAKE, Trigger::Edge)?;
+        throttle.watch(waiter, LIMIT)?;
         waiter.add(&size.event, SIZE, Trigger::Level)?;
         Ok(Self {
             shared,
@@ -114,8 +148,7 @@ impl DiskWorker {
             size,
             throttle,
             counters,
-            waiter,
-            polling: Polling::for_this_host(),
+            events,
             buffer: vec![0; CHUNK + ALIGN],
             transfer: Transfer::EMPTY,
             queue: Queue::default(),
@@ -140,17 +173,6 @@ impl DiskWorker {
         self.counters.list()
     }
 
-    /// Runs until the controller is dropped.
-    pub fn serve(&mut self) {
-        while !self.shared.hba().over {
-            // A command's wait can consume a wake-up, so the loop sleeps only after an idle step.
-            if !self.step() {
-                self.wait();
-            }
-        }
-        while self.advance_queue() {}
-    }
-
     /// Starts the next command, or else serves the queue. Returns false if there is nothing to do.
     pub fn step(&mut self) -> bool {
         // A snapshot sets its overlay before it resumes the controller. Taking the job first
@@ -161,7 +183,7 @@ impl DiskWorker {
         };
         if self.size.serve_cover(&mut self.backend) {
             let event = self.backend.completion_event();
-            if let Err(error) = self.waiter.add(event, WAKE, Trigger::Edge) {
+            if let Err(error) = self.events.waiter.add(event, WAKE, Trigger::Edge) {
                 self.counters.faults.report(&error);
             }
         }
@@ -175,27 +197,10 @@ impl DiskWorker {
             Ok(Progress::Queued) => {}
             Ok(Progress::Deferred) => {
                 self.shared.hba().defer(&job);
-                self.shared.work.notify_all();
+                self.shared.idle.notify_all();
             }
         }
         true
-    }
-
-    fn wait(&mut self) {
-        let in_flight = self.queue.in_flight.count_ones() as usize;
-        if self.polling.wait(&mut self.waiter, -1, in_flight).is_err() {
-            return std::thread::sleep(RETRY);
-        }
-        for token in self.waiter.tokens() {
-            match token {
-                LIMIT => self.throttle.woken(),
-                SIZE => {
-                    let (mut size, sector) = (self.size.get(), self.blocks.logical.into());
-                    self.size.grow(&mut size, sector, self.backend.as_mut());
-                }
-                _ => {}
-            }
-        }
     }
 
     fn execute(&mut self, job: &Job) -> Result<Progress, Stopped> {
@@ -421,9 +426,12 @@ impl DiskWorker {
             };
             // While the VM is saved or stopped, only the backend's own wait retries a stalled
             // request or gives it up.
-            if !is_draining && is_committed {
-                self.wait();
-            } else if !is_committed || self.backend.wait().is_err() {
+            let has_failed = match (is_committed, is_draining) {
+                (false, _) => true,
+                (true, true) => self.backend.wait().is_err(),
+                (true, false) => event_loop::wait(self, Next::Poll).is_err(),
+            };
+            if has_failed {
                 std::thread::sleep(RETRY);
             }
         }

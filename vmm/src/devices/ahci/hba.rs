@@ -562,7 +562,7 @@ impl Hba {
 
     /// The next command, if one may begin.
     pub fn next_job(&mut self) -> Option<Job> {
-        if self.stands {
+        if self.stands || self.over {
             return None;
         }
         for (index, port) in self.ports.iter_mut().enumerate() {

@@ -23,6 +23,7 @@ mod command;
 mod disk;
 mod hba;
 mod identity;
+mod layout;
 mod ncq;
 mod packet;
 mod window;

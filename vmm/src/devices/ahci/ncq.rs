@@ -7,8 +7,11 @@
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
+use zerocopy::IntoBytes;
 
 use super::hba::{FAILED, IS_BUS_FATAL, IS_DEVICE_BITS, IS_TASK_FILE, Job, READY};
+use super::identity::checksum;
+use super::layout::{DeviceFis, REGISTER_D2H};
 use super::worker::{Shared, Stopped, Unwanted};
 
 /// The queue depth, which is also the number of command slots.
@@ -74,7 +77,7 @@ pub fn error_log(failure: Option<Failure>) -> [u8; PAGE] {
         }
         None => page[0] = NOT_QUEUED,
     }
-    page[PAGE - 1] = page.iter().fold(0u8, |sum, byte| sum.wrapping_sub(*byte));
+    page[PAGE - 1] = checksum(&page);
     page
 }
 
@@ -85,10 +88,9 @@ impl Shared {
         let mut hba = self.hba();
         let port = hba.wanted(job).ok_or(Unwanted)?;
         if port.receives() {
-            let mut fis = [0; 20];
-            (fis[0], fis[2]) = (0x34, READY);
-            let at = GuestAddress(port.received().wrapping_add(0x40));
-            self.memory.write_slice(&fis, at)?;
+            let fis = DeviceFis::new(REGISTER_D2H.0, READY);
+            let at = GuestAddress(port.received().wrapping_add(REGISTER_D2H.1));
+            self.memory.write_slice(fis.as_bytes(), at)?;
         }
         port.accept(job);
         hba.publish();
@@ -117,7 +119,7 @@ impl Shared {
         }
         if is_empty && hba.queue_emptied(job) {
             drop(hba);
-            self.work.notify_all();
+            self.idle.notify_all();
         }
     }
 

@@ -83,7 +83,7 @@ fn only_a_new_command_wakes_the_worker() {
         driver.issue(tag, queued(READ, tag, 0, 1), SECTOR);
         driver.set(IS, !0);
     }
-    let bell = driver.disk.ahci.shared().bell.as_ref().unwrap();
+    let bell = &driver.disk.ahci.shared().bell;
     assert_eq!(bell.read().unwrap(), 3);
 }
 

@@ -1,19 +1,24 @@
-//! Executes commands: from a header in guest memory to data, FISes and an interrupt.
+//! Executes CD-ROM commands, and reports the result of any command by FISes and an interrupt.
 
+use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
-use vmm_sys_util::eventfd::EventFd;
+use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
+use zerocopy::IntoBytes;
 
 use super::command::{Command, Scatter};
 use super::hba::{FAILED, Hba, IS_BUS_FATAL, IS_PIO, IS_REGISTER, IS_TASK_FILE, Job, READY};
 use super::identity;
+use super::layout::{CommandHeader, DeviceFis, PIO_SETUP, REGISTER_D2H};
 use super::medium::BLOCK;
 use super::packet::{Answer, READ_ERROR, Sense};
+use crate::devices::common::event_loop::{EventHandler, Events, Next};
 use crate::devices::common::refusals::RefusalLog;
+use crate::devices::common::worker_thread::DeviceWorker;
 use crate::memory::GuestMemory;
 
-/// How much of a disc is read at once; after each the worker looks whether it is still wanted.
+/// The size of one read from a disc. The guest can abandon a command between two reads.
 const CHUNK: usize = 64 << 10;
 
 const NOP: u8 = 0x00;
@@ -23,8 +28,8 @@ const IDENTIFY_PACKET_DEVICE: u8 = 0xa1;
 const IDENTIFY_DEVICE: u8 = 0xec;
 const SET_FEATURES: u8 = 0xef;
 const CHECK_POWER_MODE: u8 = 0xe5;
-/// STANDBY IMMEDIATE, IDLE IMMEDIATE, STANDBY, IDLE, SLEEP, FLUSH CACHE: a drive that never sleeps nor writes agrees.
-const AGREEABLE: [u8; 6] = [0xe0, 0xe1, 0xe2, 0xe3, 0xe6, 0xe7];
+/// STANDBY IMMEDIATE, IDLE IMMEDIATE, STANDBY, IDLE, SLEEP, FLUSH CACHE. They have no effect.
+const IGNORED: [u8; 6] = [0xe0, 0xe1, 0xe2, 0xe3, 0xe6, 0xe7];
 
 /// Error: the command was aborted; the key of the sense data is in the upper half.
 pub const ABORTED: u8 = 0x04;
@@ -33,9 +38,7 @@ const ENDED: u8 = 0b11;
 /// The cylinder registers of an ATAPI device that was asked as if it were a disk.
 const PACKET_DEVICE: [u8; 2] = [0x14, 0xeb];
 
-/// FISes from the device, and where they are received (AHCI 1.3.1 §4.2.1).
-const PIO_SETUP: (u8, u64) = (0x5f, 0x20);
-const REGISTER_D2H: (u8, u64) = (0x34, 0x40);
+/// The flags of a FIS.
 const FIS_INTERRUPT: u8 = 1 << 6;
 const FIS_TO_HOST: u8 = 1 << 5;
 
@@ -44,12 +47,46 @@ pub struct Shared {
     hba: Mutex<Hba>,
     /// For the CD-ROM drives. A disk has its own log.
     refusals: RefusalLog,
-    /// There may be work, or it is over.
-    pub work: Condvar,
-    /// Wakes the worker of a disk, which waits for descriptors instead of [`Self::work`].
-    pub bell: Option<EventFd>,
+    /// Signalled when a command has ended or was deferred.
+    pub idle: Condvar,
+    /// Wakes the worker.
+    pub bell: Arc<EventFd>,
     /// Guest memory.
     pub memory: Arc<GuestMemory>,
+}
+
+/// The worker of all CD-ROM drives. It executes one command at a time.
+pub(super) struct CdromWorker {
+    pub(super) shared: Arc<Shared>,
+    pub(super) events: Events,
+}
+
+impl EventHandler for CdromWorker {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
+    }
+
+    fn process(&mut self) -> io::Result<Next> {
+        let Some(job) = self.shared.hba().next_job() else {
+            return Ok(Next::Wait);
+        };
+        self.shared.execute(&job);
+        Ok(Next::Repeat)
+    }
+
+    fn event(&mut self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl DeviceWorker for CdromWorker {
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            eprintln!("vmm: the CD-ROM worker has exited: {error}");
+        }
+    }
 }
 
 /// How a command ended.
@@ -58,7 +95,7 @@ pub struct End {
     pub error: u8,
     pub count: u8,
     pub cylinder: [u8; 2],
-    /// Data went by PIO.
+    /// The data was transferred by PIO.
     pub by_pio: bool,
 }
 
@@ -93,7 +130,7 @@ impl End {
         }
     }
 
-    /// As after a reset.
+    /// What a CD-ROM drive reports after a reset.
     fn signature() -> Self {
         Self {
             error: 1,
@@ -104,13 +141,13 @@ impl End {
     }
 }
 
-/// The guest has given the command up.
+/// The guest has abandoned the command.
 pub struct Unwanted;
 
 /// Why a command has no result.
 pub enum Stopped {
     Unwanted,
-    Memory(#[expect(dead_code, reason = "told apart only by being one")] GuestMemoryError),
+    Memory(#[expect(dead_code, reason = "only the variant matters")] GuestMemoryError),
 }
 
 impl From<Unwanted> for Stopped {
@@ -126,15 +163,15 @@ impl From<GuestMemoryError> for Stopped {
 }
 
 impl Shared {
-    /// Over these registers.
-    pub fn new(hba: Hba, memory: Arc<GuestMemory>) -> Self {
-        Self {
+    /// Fails if the host cannot create an eventfd.
+    pub fn new(hba: Hba, memory: Arc<GuestMemory>) -> io::Result<Self> {
+        Ok(Self {
             hba: Mutex::new(hba),
             refusals: RefusalLog::new("cdrom".into()),
-            work: Condvar::new(),
-            bell: None,
+            idle: Condvar::new(),
+            bell: Arc::new(EventFd::new(EFD_NONBLOCK)?),
             memory,
-        }
+        })
     }
 
     /// The registers.
@@ -144,26 +181,8 @@ impl Shared {
 
     /// Wakes the worker.
     pub fn wake(&self) {
-        match &self.bell {
-            // Fails only when the counter is full, and then the worker is being woken already.
-            Some(bell) => drop(bell.write(1)),
-            None => self.work.notify_all(),
-        }
-    }
-
-    /// The thread: until it is over.
-    pub fn serve(&self) {
-        let mut hba = self.hba();
-        while !hba.over {
-            hba = match hba.next_job() {
-                Some(job) => {
-                    drop(hba);
-                    self.execute(&job);
-                    self.hba()
-                }
-                None => self.work.wait(hba).unwrap_or_else(PoisonError::into_inner),
-            };
-        }
+        // Fails only when the counter is full, and then the worker is being woken already.
+        let _ = self.bell.write(1);
     }
 
     /// Executes one command.
@@ -184,17 +203,17 @@ impl Shared {
         };
         hba.complete(job, outcome, interrupts);
         drop(hba);
-        // Somebody may wait for it to stand.
-        self.work.notify_all();
+        // A pause may be waiting for this command.
+        self.idle.notify_all();
     }
 
-    /// Begins no further command, and returns when the last one is done.
-    pub fn stand(&self) {
+    /// Starts no further command, and waits for those in flight.
+    pub fn pause(&self) {
         let mut hba = self.hba();
         hba.stands = true;
         self.wake();
         while hba.is_busy() {
-            hba = self.work.wait(hba).unwrap_or_else(PoisonError::into_inner);
+            hba = self.idle.wait(hba).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -203,7 +222,7 @@ impl Shared {
         (READY, 0)
     }
 
-    /// Tells memory how it ended; which interrupts that makes.
+    /// Writes a command's result to guest memory, and returns the interrupts to raise.
     fn report(
         &self,
         hba: &mut Hba,
@@ -214,7 +233,8 @@ impl Shared {
         let Some(port) = hba.wanted(job) else {
             return Ok(0);
         };
-        let at = GuestAddress(job.header.wrapping_add(4));
+        let offset = std::mem::offset_of!(CommandHeader, transferred) as u64;
+        let at = GuestAddress(job.header.wrapping_add(offset));
         self.memory.write_slice(&written.to_le_bytes(), at)?;
         let mut interrupts = IS_REGISTER;
         if end.status & FAILED != 0 {
@@ -227,28 +247,26 @@ impl Shared {
         // A disk reports its whole signature, whose first LBA byte is 1.
         let is_signature = end.status & FAILED == 0 && end.error == 1;
         let lba = u8::from(port.disk.is_some() && is_signature);
-        let put = |(kind, offset): (u8, u64), flags: u8, size: usize| {
-            let mut fis = vec![kind, flags, end.status, end.error, lba];
-            fis.extend(end.cylinder);
-            fis.resize(12, 0);
-            fis.push(end.count);
-            fis.resize(size, 0);
+        let put = |(kind, offset): (u8, u64), flags: u8| {
+            let mut fis = DeviceFis::new(kind, end.status);
+            (fis.flags, fis.error, fis.count) = (flags, end.error, end.count);
+            fis.lba = [lba, end.cylinder[0], end.cylinder[1]];
             if kind == PIO_SETUP.0 {
-                fis[15] = end.status;
-                fis[16..18].copy_from_slice(&(written as u16).to_le_bytes());
+                fis.pio_end_status = end.status;
+                fis.pio_bytes.set(written as u16);
             }
             let at = GuestAddress(received.wrapping_add(offset));
-            self.memory.write_slice(&fis, at)
+            self.memory.write_slice(fis.as_bytes(), at)
         };
         if end.by_pio {
             interrupts |= IS_PIO;
-            put(PIO_SETUP, FIS_INTERRUPT | FIS_TO_HOST, 20)?;
+            put(PIO_SETUP, FIS_INTERRUPT | FIS_TO_HOST)?;
         }
-        put(REGISTER_D2H, FIS_INTERRUPT, 20)?;
+        put(REGISTER_D2H, FIS_INTERRUPT)?;
         Ok(interrupts)
     }
 
-    /// Does what the command says; how it ended and how many bytes went to memory.
+    /// Executes a CD-ROM command. Returns its result and the number of bytes transferred.
     fn perform(&self, job: &Job) -> Result<(End, u32), Stopped> {
         let Some(command) = Command::read(&self.memory, job.header)? else {
             return Ok((End::failed(ABORTED), 0));
@@ -288,7 +306,7 @@ impl Shared {
                 count: 0xff,
                 ..End::good()
             },
-            command if command == SET_FEATURES || AGREEABLE.contains(&command) => End {
+            command if command == SET_FEATURES || IGNORED.contains(&command) => End {
                 count: 0,
                 ..End::good()
             },
@@ -317,7 +335,7 @@ impl Shared {
         Ok(self.port(job, |_| to.write(data))??)
     }
 
-    /// The device control register: a software reset is begun and ended by it.
+    /// Handles a write to the device control register, which starts or ends a software reset.
     pub fn control(&self, job: &Job, control: u8) -> Result<End, Unwanted> {
         self.port(job, |port| {
             let wanted = control & 4 != 0;

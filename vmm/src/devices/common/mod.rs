@@ -2,6 +2,7 @@
 
 pub mod disk_limits;
 pub mod disk_metrics;
+pub(crate) mod event_loop;
 pub mod fault;
 pub(crate) mod health;
 pub mod net_metrics;
@@ -11,6 +12,7 @@ pub mod resize;
 pub mod segments;
 pub mod throttle;
 pub mod wait;
+pub(crate) mod worker_thread;
 
 #[cfg(test)]
 pub(crate) mod test_memory;

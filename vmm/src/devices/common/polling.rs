@@ -10,11 +10,9 @@ use super::wait::Waiter;
 
 /// The longest time to poll for one event.
 const WINDOW_MAX: Duration = Duration::from_micros(32);
-/// With more requests in flight, polling costs CPU time and saves no latency that matters.
-pub(crate) const POLLED_DEPTH_MAX: usize = 8;
 
 /// Decides how long to poll, from how long the previous waits took.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Polling {
     window: Duration,
     window_max: Duration,
@@ -32,16 +30,11 @@ impl Polling {
         Self { window, window_max }
     }
 
-    /// Like [`Waiter::wait_for`], for a disk with `in_flight` requests. Leaves the events in
-    /// [`Waiter::tokens`], and returns whether polling found them.
-    pub(crate) fn wait(
-        &mut self,
-        waiter: &mut Waiter,
-        timeout_ms: i32,
-        in_flight: usize,
-    ) -> io::Result<bool> {
-        if self.window_max.is_zero() || timeout_ms >= 0 || in_flight > POLLED_DEPTH_MAX {
-            return waiter.wait_for(timeout_ms).map(|_| false);
+    /// Like [`Waiter::wait`]. Leaves the events in [`Waiter::token`], and returns whether polling
+    /// found them.
+    pub(crate) fn wait(&mut self, waiter: &mut Waiter) -> io::Result<bool> {
+        if self.window_max.is_zero() {
+            return waiter.wait().map(|_| false);
         }
         let started = Instant::now();
         while started.elapsed() < self.window {
@@ -98,26 +91,12 @@ mod tests {
             let mut tokens = Vec::new();
             let found = polled.map(|_| {
                 event.write(1).unwrap();
-                let found = polling.wait(&mut waiter, -1, 0).unwrap();
-                tokens.extend(waiter.tokens());
+                let found = polling.wait(&mut waiter).unwrap();
+                tokens.extend((0..).map_while(|index| waiter.token(index)));
                 found
             });
             assert_eq!((found, tokens), (polled, vec![7, 7]));
         }
-    }
-
-    #[test]
-    fn a_deep_queue_and_a_wait_with_a_timeout_do_not_poll() {
-        let (event, mut waiter) = watched();
-        let mut polling = Polling::up_to(Duration::from_secs(600));
-        polling.missed(Duration::ZERO);
-        for (timeout_ms, in_flight, polled) in [(-1, 8, true), (-1, 9, false), (0, 0, false)] {
-            event.write(1).unwrap();
-            let found = polling.wait(&mut waiter, timeout_ms, in_flight).unwrap();
-            assert_eq!((found, Vec::from_iter(waiter.tokens())), (polled, vec![7]));
-        }
-        polling.wait(&mut waiter, 0, 0).unwrap();
-        assert_eq!(waiter.tokens().count(), 0);
     }
 
     /// A busy thread stands for a vCPU that submits a request 5 µs after the previous answer.
@@ -141,7 +120,7 @@ mod tests {
                     }
                 });
                 for _ in 0..REQUESTS {
-                    polled += u32::from(polling.wait(&mut waiter, -1, 0).unwrap());
+                    polled += u32::from(polling.wait(&mut waiter).unwrap());
                     answered.fetch_add(1, Ordering::Release);
                 }
             });

@@ -5,6 +5,8 @@ use std::os::fd::AsRawFd;
 
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 
+use crate::net::{Arrivals, NetBackend};
+
 /// Most events that one wait brings; further ones come with the next.
 const BATCH: usize = 16;
 
@@ -52,6 +54,15 @@ impl Waiter {
         )
     }
 
+    /// Adds the events that announce frames for a NIC's queue: its tap and its migration backlog.
+    pub(crate) fn add_frames(&self, backend: &dyn NetBackend, token: u64) -> io::Result<()> {
+        self.add(&Arrivals(backend), token, Trigger::Edge)?;
+        match backend.backlog() {
+            Some(backlog) => self.add(backlog.event(), token, Trigger::Edge),
+            None => Ok(()),
+        }
+    }
+
     /// Waits until something is readable and gives the tokens.
     pub fn wait(&mut self) -> io::Result<impl Iterator<Item = u64> + '_> {
         self.wait_for(-1)
@@ -70,11 +81,11 @@ impl Waiter {
                 result => break result?,
             }
         };
-        Ok(self.tokens())
+        Ok(self.events[..self.count].iter().map(|event| event.data()))
     }
 
-    /// The tokens that the latest wait found.
-    pub(crate) fn tokens(&self) -> impl Iterator<Item = u64> + '_ {
-        self.events[..self.count].iter().map(|event| event.data())
+    /// The token of the latest wait's event at `index`.
+    pub(crate) fn token(&self, index: usize) -> Option<u64> {
+        Some(self.events[..self.count].get(index)?.data())
     }
 }

@@ -4,7 +4,6 @@ use std::io;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +15,11 @@ use super::worker::{E1000eWorker, Shared};
 use crate::config::{MachineType, NicModel};
 use crate::devices::common::Controls;
 use crate::devices::common::NetConfig;
+use crate::devices::common::event_loop::Events;
 use crate::devices::common::health::Health;
 use crate::devices::common::net_metrics::NetCounters;
 use crate::devices::common::throttle::{LimitSetter, Timer};
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::interrupt::{InterruptError, Interrupts};
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;
@@ -36,7 +37,6 @@ use crate::pci::msix::{Msix, MsixState, MsixVectors};
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::rate_limit::Clock;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::seccomp::{self, ThreadKind};
 
 /// The registers.
 const BAR: u8 = 0;
@@ -93,6 +93,8 @@ pub struct Wiring {
 
 /// A NIC.
 pub struct E1000e {
+    /// The first field, so that the thread ends before the function is dropped.
+    _worker: Option<WorkerThread<E1000eWorker>>,
     pci: Function,
     io_address: u32,
     /// A copy of STATUS, which drivers read to flush writes. The worker never changes it.
@@ -102,7 +104,6 @@ pub struct E1000e {
     shared: Arc<Shared>,
     limits: [LimitSetter; 2],
     counters: Arc<NetCounters>,
-    worker: Option<JoinHandle<()>>,
 }
 
 /// What is saved of [`E1000e`].
@@ -176,11 +177,10 @@ impl E1000e {
         model: NicModel,
     ) -> Result<Self, CreateE1000eError> {
         let clock = Clock::monotonic();
-        let (mut nic, mut worker) =
+        let (mut nic, worker) =
             Self::without_thread(config, backend, wiring, (machine, model), &clock)?;
-        let builder = std::thread::Builder::new().name(format!("nic-{}", config.id));
-        let serve = move || worker.serve();
-        nic.worker = Some(seccomp::spawn(ThreadKind::Worker, builder, serve)?);
+        let (name, bell) = (format!("nic-{}", config.id), Arc::clone(&nic.shared.bell));
+        nic._worker = Some(WorkerThread::spawn(&name, worker, bell)?);
         Ok(nic)
     }
 
@@ -208,6 +208,7 @@ impl E1000e {
         let limits = [receive_limit.setter(), transmit_limit.setter()];
         let worker = E1000eWorker {
             shared: Arc::clone(&shared),
+            events: Events::new()?,
             mem: wiring.mem,
             backend,
             counters: Arc::clone(&counters),
@@ -229,7 +230,7 @@ impl E1000e {
             shared,
             limits,
             counters,
-            worker: None,
+            _worker: None,
         };
         Ok((nic, worker))
     }
@@ -449,16 +450,6 @@ impl PciFunction for E1000e {
 
     fn part(&mut self) -> Option<&mut dyn Part> {
         Some(self)
-    }
-}
-
-impl Drop for E1000e {
-    fn drop(&mut self) {
-        self.shared.end();
-        if let Some(worker) = self.worker.take() {
-            // A worker that panicked has said so on standard error.
-            let _ = worker.join();
-        }
     }
 }
 

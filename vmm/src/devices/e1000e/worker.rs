@@ -1,4 +1,4 @@
-//! The thread of a NIC: frames in both directions, a few at a time.
+//! The worker of an e1000e or e1000 NIC: it moves batches of frames in both directions.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -11,18 +11,20 @@ use super::causes::{self, Causes};
 use super::moderation::Direction;
 use super::receive::{Arrived, Delivery};
 use super::transmit::{Gatherer, RingFault, Taken};
+use crate::devices::common::event_loop::{EventHandler, Events, Next, WAKE};
 use crate::devices::common::net_metrics::NetCounters;
 use crate::devices::common::throttle::{Throttle, Timer};
-use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::common::wait::Trigger;
+use crate::devices::common::worker_thread::DeviceWorker;
 use crate::memory::GuestMemory;
 use crate::net::frame::announcement;
-use crate::net::{Arrivals, NetBackend, Offloads, send_bytes};
+use crate::net::{NetBackend, Offloads, send_bytes};
 
-/// Frames of a direction before a vCPU that waits for the registers has its turn.
+/// Frames per queue before a waiting vCPU gets the registers.
 const BATCH: usize = 32;
-/// Frames that may have piled up for a driver that is gone: the longest queue a tap has by default, twice.
+/// The most frames that are discarded for a new driver: twice a tap's default queue length.
 const STALE_MAX: usize = 2000;
-/// The receive queue among the tails.
+/// The index of the receive ring in [`Shared::tails`].
 const RECEIVE: usize = 2;
 
 /// What vCPUs and the worker share.
@@ -31,21 +33,17 @@ pub struct Shared {
     /// Held while waiting for `card`. A mutex is not fair, so a busy worker would otherwise retake
     /// it before a woken vCPU runs.
     next_in_line: Mutex<()>,
-    /// Up to where the driver has filled its rings, see [`card::tail_at`].
+    /// The tail registers of the rings; see [`card::tail_at`].
     pub tails: [AtomicU32; 3],
-    /// Why it interrupts.
+    /// The interrupt causes and masks.
     pub causes: Causes,
     /// A frame waits for the receive tail to move.
     needs_buffers: AtomicBool,
-    pub(super) bell: EventFd,
-    over: AtomicBool,
+    pub(super) bell: Arc<EventFd>,
 }
 
 impl Shared {
-    /// Of a NIC as after a reset.
-    ///
-    /// # Errors
-    /// There is no eventfd.
+    /// Fails if the host cannot create an eventfd.
     pub fn new(card: Card, causes: Causes) -> io::Result<Self> {
         Ok(Self {
             card: Mutex::new(card),
@@ -53,12 +51,11 @@ impl Shared {
             tails: Default::default(),
             causes,
             needs_buffers: AtomicBool::new(false),
-            bell: EventFd::new(EFD_NONBLOCK)?,
-            over: AtomicBool::new(false),
+            bell: Arc::new(EventFd::new(EFD_NONBLOCK)?),
         })
     }
 
-    /// The registers, once the worker is not among them.
+    /// Locks the registers. The worker holds them during a batch.
     pub fn card(&self) -> MutexGuard<'_, Card> {
         let _next = self.next_in_line.lock();
         self.card.lock().unwrap_or_else(PoisonError::into_inner)
@@ -77,24 +74,19 @@ impl Shared {
         // Fails only when the counter is full, and then the worker is being woken already.
         let _ = self.bell.write(1);
     }
-
-    /// The worker is to end.
-    pub fn end(&self) {
-        self.over.store(true, Ordering::SeqCst);
-        self.wake();
-    }
 }
 
 pub(crate) struct E1000eWorker {
     pub(super) shared: Arc<Shared>,
+    pub(super) events: Events,
     pub(super) mem: Arc<GuestMemory>,
     pub(super) backend: Arc<dyn NetBackend>,
     pub(super) counters: Arc<NetCounters>,
     pub(super) gatherer: Gatherer,
     pub(super) arrived: Arrived,
-    /// Frames may have come since the backend last said that there are none. It rings for each that comes after that.
+    /// A frame may have arrived since the tap was last found empty.
     pub(super) may_receive: bool,
-    /// The rate limit has let the frame through that waits.
+    /// The waiting frame has passed the rate limit.
     pub(super) is_admitted: bool,
     pub(super) receive_limit: Throttle,
     pub(super) transmit_limit: Throttle,
@@ -102,56 +94,56 @@ pub(crate) struct E1000eWorker {
     pub(super) timer: Timer,
 }
 
-const BELL: u64 = 0;
-const FRAME: u64 = 1;
-const RECEIVE_LIMIT: u64 = 2;
-const TRANSMIT_LIMIT: u64 = 3;
-const TIMER: u64 = 4;
+const FRAME: u64 = 0;
+const RECEIVE_LIMIT: u64 = 1;
+const TRANSMIT_LIMIT: u64 = 2;
 
-impl E1000eWorker {
-    /// The thread: until it is over.
-    pub(super) fn serve(&mut self) {
-        if let Err(error) = self.try_serve() {
-            // The kernel refused us an epoll set, or the tap a setting: the driver finds a NIC that sends nothing.
-            self.counters.faults.report_exit(&error);
-        }
+impl EventHandler for E1000eWorker {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
     }
 
-    fn try_serve(&mut self) -> io::Result<()> {
-        let (shared, backend) = (Arc::clone(&self.shared), Arc::clone(&self.backend));
-        let has_offloads = self.arrived.has_offloads;
-        backend.set_offloads(Offloads {
+    fn process(&mut self) -> io::Result<Next> {
+        let has_more = self.step();
+        Ok(if has_more { Next::Continue } else { Next::Wait })
+    }
+
+    fn event(&mut self, token: u64) -> io::Result<()> {
+        match token {
+            RECEIVE_LIMIT => self.receive_limit.woken(),
+            TRANSMIT_LIMIT => self.transmit_limit.woken(),
+            _ => self.may_receive = true,
+        }
+        Ok(())
+    }
+}
+
+impl DeviceWorker for E1000eWorker {
+    fn start(&mut self) -> io::Result<()> {
+        let (waiter, has_offloads) = (&self.events.waiter, self.arrived.has_offloads);
+        self.backend.set_offloads(Offloads {
             checksum: has_offloads,
             tcp4: has_offloads,
             tcp6: has_offloads,
             ecn: false,
         })?;
-        let mut waiter = Waiter::new()?;
-        waiter.add(&shared.bell, BELL, Trigger::Edge)?;
-        waiter.add(&Arrivals(&*backend), FRAME, Trigger::Edge)?;
-        if let Some(backlog) = backend.backlog() {
-            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
-        }
-        waiter.add(&self.timer, TIMER, Trigger::Edge)?;
-        self.receive_limit.watch(&waiter, RECEIVE_LIMIT)?;
-        self.transmit_limit.watch(&waiter, TRANSMIT_LIMIT)?;
-        let mut more = true;
-        while !shared.over.load(Ordering::SeqCst) {
-            for token in waiter.wait_for(if more { 0 } else { -1 })? {
-                match token {
-                    FRAME => self.may_receive = true,
-                    RECEIVE_LIMIT => self.receive_limit.woken(),
-                    TRANSMIT_LIMIT => self.transmit_limit.woken(),
-                    // The next step looks at all there is. Nobody reads how often it rang.
-                    _ => {}
-                }
-            }
-            more = self.step();
-        }
-        Ok(())
+        waiter.add_frames(&*self.backend, FRAME)?;
+        waiter.add(&self.timer, WAKE, Trigger::Edge)?;
+        self.receive_limit.watch(waiter, RECEIVE_LIMIT)?;
+        self.transmit_limit.watch(waiter, TRANSMIT_LIMIT)
     }
 
-    /// A few frames of each direction; true if there may be more at once.
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.counters.faults.report_exit(&error);
+        }
+    }
+}
+
+impl E1000eWorker {
+    /// Handles one batch per queue. Returns whether more work may be ready.
     pub(crate) fn step(&mut self) -> bool {
         let shared = Arc::clone(&self.shared);
         let mut card = shared.card();
@@ -167,7 +159,7 @@ impl E1000eWorker {
 
     fn move_frames(&mut self, card: &mut Card) -> bool {
         if std::mem::take(&mut card.is_new) || card.disconnected {
-            self.forget();
+            self.discard_stale();
         }
         if std::mem::take(&mut card.has_moved) {
             self.announce(card.address());
@@ -183,8 +175,8 @@ impl E1000eWorker {
         })
     }
 
-    /// What has come until now is for nobody.
-    fn forget(&mut self) {
+    /// Drops the frames that have arrived so far.
+    fn discard_stale(&mut self) {
         self.arrived.clear();
         self.arrived.segmenter.rest = None;
         (self.may_receive, self.is_admitted) = (true, false);
@@ -196,15 +188,14 @@ impl E1000eWorker {
         }
     }
 
-    /// Tells the network where this address is, on behalf of a guest that does not know that it has moved: a request of RARP (RFC 903), which nobody
-    /// answers.
+    /// Sends a RARP request (RFC 903), so that switches learn where a restored NIC is.
     fn announce(&mut self, address: [u8; 6]) {
         if send_bytes(&*self.backend, &announcement(address)) {
             self.counters.announced.count();
         }
     }
 
-    /// Sends what there is of a queue; true if there may be more.
+    /// Sends one batch of a queue. Returns whether more frames may be waiting.
     fn transmit(&mut self, card: &mut Card, queue: usize) -> Result<bool, RingFault> {
         if self.transmit_limit.is_waiting() {
             return Ok(false);
@@ -244,7 +235,7 @@ impl E1000eWorker {
                         self.counters.sent.count();
                         self.counters.sent_bytes.add(length as u64);
                     } else {
-                        // As on a wire: what cannot be sent is lost.
+                        // The frame is lost, as it would be on a wire.
                         self.counters.send_drops.count();
                     }
                     next
@@ -263,7 +254,7 @@ impl E1000eWorker {
         Ok(more)
     }
 
-    /// Delivers what there is; true if there may be more.
+    /// Delivers one batch to the guest. Returns whether more frames may be waiting.
     fn receive(&mut self, card: &mut Card) -> Result<bool, RingFault> {
         let (mut delivered, mut more) = (false, true);
         for count in 0_usize.. {
@@ -278,12 +269,12 @@ impl E1000eWorker {
             if self.arrived.len() == 0 {
                 match self.arrived.read(&*self.backend) {
                     Ok(length) if self.arrived.accept(length, card) => self.is_admitted = false,
-                    // For somebody else, and so are its other segments.
+                    // The receive filter rejects the frame, and thus its other segments.
                     Ok(_) => {
                         self.arrived.segmenter.rest = None;
                         continue;
                     }
-                    // No frame, or the device is down: we are woken when that changes.
+                    // The tap is empty or down, and signals when that changes.
                     Err(_) => {
                         (self.may_receive, more) = (false, false);
                         break;

@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
-use vmm_sys_util::eventfd::EventFd;
 
 use super::TARGETS;
 use super::device::Model;
@@ -63,10 +62,6 @@ impl worker::Adapter for Adapter {
         &mut self.bus
     }
 
-    fn timeout_ms(&self) -> i32 {
-        -1
-    }
-
     fn turn(&mut self) {
         if self.is_paused {
             return self.bus.release_leaving();
@@ -87,14 +82,13 @@ impl Adapter {
     pub(super) fn new(
         (model, number): (Model, u8),
         shared: Arc<Shared>,
-        bell: &EventFd,
         mem: Arc<GuestMemory>,
     ) -> io::Result<Self> {
         Ok(Self {
             model,
             addresses: Addresses::of_controller(number),
             shared,
-            bus: Bus::new(TARGETS, bell, mem)?,
+            bus: Bus::new(TARGETS, mem)?,
             outstanding: 0,
             events: None,
             written: Written::default(),

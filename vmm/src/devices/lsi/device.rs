@@ -13,8 +13,9 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use super::adapter::{Adapter, AdapterState};
 use super::unit::{Action, Reset, Shared, Unit};
 use crate::devices::common::health::Health;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::devices::pvscsi::{CreatePvscsiError, Wiring};
-use crate::devices::scsi::worker::{Start, Targets, Worker};
+use crate::devices::scsi::worker::{Start, Targets};
 use crate::metrics::Counter;
 use crate::pause::Resets;
 use crate::pci::bars::MemoryBar;
@@ -61,7 +62,7 @@ impl Model {
 /// An LSI controller.
 pub(crate) struct Lsi {
     /// The first field, so that the thread ends before the function is dropped.
-    pub(super) worker: Worker<Adapter>,
+    pub(super) worker: WorkerThread<Adapter>,
     function: Function,
     diagnostic_bar: u8,
     shared: Arc<Shared>,
@@ -76,7 +77,7 @@ impl Lsi {
         (model, number): (Model, u8),
         wiring: Wiring,
     ) -> Result<Self, CreatePvscsiError> {
-        Self::with_worker(name, (model, number), wiring, Worker::spawn)
+        Self::with_worker(name, (model, number), wiring, WorkerThread::spawn)
     }
 
     pub(super) fn with_worker(
@@ -101,7 +102,7 @@ impl Lsi {
 
         let shared = Arc::new(Shared::new(name, msi));
         let bell = Arc::new(EventFd::new(EFD_NONBLOCK)?);
-        let adapter = Adapter::new((model, number), Arc::clone(&shared), &bell, wiring.mem)?;
+        let adapter = Adapter::new((model, number), Arc::clone(&shared), wiring.mem)?;
         Ok(Self {
             worker: start(name, adapter, bell)?,
             function,

@@ -10,9 +10,10 @@ use super::unit::*;
 use super::{Lsi, Model};
 use crate::config::RateLimits;
 use crate::devices::common::test_memory::memory;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::devices::pvscsi::Wiring;
 use crate::devices::scsi::disk::TargetConfig;
-use crate::devices::scsi::worker::{Attached, Start, Worker};
+use crate::devices::scsi::worker::{Attached, Start};
 use crate::disk::fake::{FakeDisk, Script};
 use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
@@ -152,12 +153,12 @@ impl Registers for Bench {
 impl Bench {
     /// A controller at power-on.
     pub(crate) fn over(model: Model, mem: Arc<GuestMemory>) -> Self {
-        Self::build(model, mem, Worker::without_thread)
+        Self::build(model, mem, WorkerThread::without_thread)
     }
 
     /// A controller at power-on whose worker has its own thread.
     pub(crate) fn threaded() -> Self {
-        Self::build(Model::Sas, memory(), Worker::spawn)
+        Self::build(Model::Sas, memory(), WorkerThread::spawn)
     }
 
     fn build(model: Model, mem: Arc<GuestMemory>, start: Start<Adapter>) -> Self {

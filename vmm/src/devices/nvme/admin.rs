@@ -4,7 +4,7 @@ use vm_memory::{GuestAddress, GuestMemoryBackend};
 
 use super::command::{Command, Status};
 use super::identify::{self, BYTES, DATA_MAX, EVENT_REQUESTS_MAX, NAMESPACE};
-use super::log::{self, Facts};
+use super::log::{self, LogInputs};
 use super::prp::{self, PAGE};
 use super::queue::{Completions, QueueFault, Shadow, Submissions};
 use super::registers::{IO_QUEUES_MAX, QUEUE_SIZE_MAX};
@@ -225,12 +225,12 @@ impl NvmeWorker {
             if let (Some(queue), Some(shadow)) = (&mut self.submissions[usize::from(id)], tail) {
                 let looked = queue.look(self.registers.tail(id), &self.mem);
                 queue.shadow(shadow, &self.mem)?;
-                self.unless_nonsense(looked)?;
+                self.ignore_bad_doorbell(looked)?;
             }
             if let (Some(queue), Some(shadow)) = (&mut self.completions[usize::from(id)], head) {
                 let looked = queue.look(self.registers.head(id), &self.mem);
                 queue.shadow(shadow, &self.mem)?;
-                self.unless_nonsense(looked)?;
+                self.ignore_bad_doorbell(looked)?;
             }
         }
         self.registers.set_buffered(true);
@@ -260,22 +260,18 @@ impl NvmeWorker {
         const ACTIVE: u8 = 2;
         const DESCRIPTORS: u8 = 3;
         let namespace = command.namespace();
-        match command.dword(10) as u8 {
+        let (identity, has_pin) = (&self.identity, self.registers.pin.is_in_use());
+        *self.page = match command.dword(10) as u8 {
             OF_NAMESPACE | DESCRIPTORS if namespace != NAMESPACE => {
                 return Err(Status::INVALID_NAMESPACE);
             }
-            OF_NAMESPACE => self.identity.namespace(&self.limits, &mut self.page),
-            OF_CONTROLLER => {
-                self.identity.controller(self.limits.size, &mut self.page);
-                if self.registers.pin.is_in_use() {
-                    identify::hide_doorbell_buffer(&mut self.page);
-                }
-            }
+            OF_NAMESPACE => identity.namespace(&self.limits),
+            OF_CONTROLLER => identity.controller(self.limits.size, !has_pin),
             ACTIVE if namespace >= u32::MAX - 1 => return Err(Status::INVALID_NAMESPACE),
-            ACTIVE => identify::active(namespace, &mut self.page),
-            DESCRIPTORS => self.identity.descriptors(&mut self.page),
+            ACTIVE => identify::namespace_list(namespace < NAMESPACE),
+            DESCRIPTORS => identity.descriptors(),
             _ => return Err(Status::INVALID_FIELD),
-        }
+        };
         self.send(command, 0, BYTES)
     }
 
@@ -287,12 +283,13 @@ impl NvmeWorker {
         if len > DATA_MAX || !offset.is_multiple_of(4) {
             return Err(Status::INVALID_FIELD);
         }
-        let facts = Facts {
+        let inputs = LogInputs {
             counters: &self.counters,
             warned: self.features.is_warned(),
             changed: self.changed,
         };
-        let size = log::page(what as u8, &facts, &mut self.page).ok_or(Status::INVALID_LOG_PAGE)?;
+        let size =
+            log::page(what as u8, &inputs, &mut self.page).ok_or(Status::INVALID_LOG_PAGE)?;
         let from = usize::try_from(offset).map_err(|_| Status::INVALID_FIELD)?;
         if from > size {
             return Err(Status::INVALID_FIELD);
@@ -300,24 +297,24 @@ impl NvmeWorker {
         self.send(command, from, size.min(from + len as usize))?;
         if what as u8 == log::CHANGED && what & RETAIN == 0 {
             self.changed = false;
-            self.told = false;
+            self.is_change_reported = false;
         }
         Ok(0)
     }
 
     /// Answers a request for events if one has happened that the driver wants to know of, and has not been told of.
-    pub(super) fn tell_events(&mut self) -> Result<(), QueueFault> {
-        if !self.changed || self.told || !self.features.tells_of_namespaces() {
+    pub(super) fn report_events(&mut self) -> Result<(), QueueFault> {
+        if !self.changed || self.is_change_reported || !self.features.tells_of_namespaces() {
             return Ok(());
         }
         let Some(request) = self.event_requests.last().copied() else {
             return Ok(());
         };
-        if !self.promise(0)? {
+        if !self.reserve_completion(0)? {
             return Ok(());
         }
         self.event_requests.pop();
-        self.told = true;
-        self.answer(0, request, Status::SUCCESS, NAMESPACE_CHANGED)
+        self.is_change_reported = true;
+        self.post_completion(0, request, Status::SUCCESS, NAMESPACE_CHANGED)
     }
 }

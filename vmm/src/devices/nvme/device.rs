@@ -2,13 +2,12 @@
 
 use std::io;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
 
 use super::identify::{DEVICE, Identity, VENDOR};
 use super::registers::{DOORBELLS, DOORBELLS_COUNT, Effect, IO_QUEUES_MAX, Registers};
-use super::worker::state::{Asker, WorkerState, asking};
+use super::worker::state::WorkerState;
 use super::worker::{NvmeWorker, Parts};
 use crate::config::{DiskIdentity, RateLimits};
 use crate::devices::common::Controls;
@@ -17,6 +16,7 @@ use crate::devices::common::disk_metrics::BlockCounters;
 use crate::devices::common::health::Health;
 use crate::devices::common::resize::{Resizer, Size};
 use crate::devices::common::throttle::LimitSetter;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::disk::{Access, DiskBackend};
 use crate::interrupt::{EventLinks, InterruptError, Interrupts};
 use crate::memory::GuestMemory;
@@ -32,7 +32,6 @@ use crate::pci::msix::{Msix, MsixState, MsixVectors};
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::rate_limit::Clock;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::seccomp::{self, ThreadKind};
 
 /// Registers, doorbells, MSI-X table and pending bits, a page each.
 const BAR: u8 = 0;
@@ -46,6 +45,7 @@ const MSIX: MsixLayout = MsixLayout {
 const CLASS: u32 = 0x01_08_02;
 /// Doorbells of the admin queues always carry their number.
 const FIRST_IO_DOORBELL: u64 = 2;
+const WORKER_GONE: &str = "the device's worker thread has exited";
 
 /// What a disk is to be.
 #[derive(Debug, Clone)]
@@ -93,6 +93,8 @@ pub enum CreateNvmeError {
 
 /// A disk's controller.
 pub struct Nvme {
+    /// The first field, so that the thread ends before the function is dropped.
+    worker: Option<WorkerThread<NvmeWorker>>,
     pci: Function,
     vectors: Arc<MsixVectors>,
     registers: Arc<Registers>,
@@ -105,8 +107,6 @@ pub struct Nvme {
     /// Doorbells of I/O queues that cost the guest an exit to us.
     slow_doorbells: Counter,
     has_pin: bool,
-    asker: Asker,
-    worker: Option<JoinHandle<()>>,
 }
 
 /// What is saved of [`Nvme`].
@@ -122,7 +122,11 @@ impl Persist for Nvme {
     type State = NvmeState;
 
     fn save(&mut self) -> Result<NvmeState, SavePartError> {
-        let worker = self.asker.save(&self.registers)?;
+        let saved = self
+            .worker
+            .as_ref()
+            .and_then(|it| it.call(NvmeWorker::save));
+        let worker = saved.unwrap_or(Err(SavePartError::Busy(WORKER_GONE)))?;
         let FunctionState { config, msix } = self.pci.state();
         Ok(NvmeState {
             config,
@@ -138,11 +142,15 @@ impl Persist for Nvme {
             worker,
         } = state;
         self.pci.restore(&FunctionState { config, msix })?;
-        self.asker.restore(worker, &self.registers)
+        let restore = move |it: &mut NvmeWorker| it.restore(worker);
+        let restored = self.worker.as_ref().and_then(|it| it.call(restore));
+        restored.unwrap_or(Err(RestorePartError::Sense(WORKER_GONE)))
     }
 
     fn resume(&mut self) {
-        self.asker.resume(&self.registers);
+        if let Some(worker) = &self.worker {
+            worker.post(NvmeWorker::resume);
+        }
     }
 }
 
@@ -154,11 +162,14 @@ impl Nvme {
         backend: Box<dyn DiskBackend>,
         wiring: Wiring,
     ) -> Result<Self, CreateNvmeError> {
-        let (mut nvme, mut worker) =
+        let (mut nvme, worker) =
             Self::without_thread(config, identity, backend, wiring, Clock::monotonic())?;
-        let builder = std::thread::Builder::new().name(format!("disk-{}", config.id));
-        let serve = move || worker.serve();
-        nvme.worker = Some(seccomp::spawn(ThreadKind::Worker, builder, serve)?);
+        let bell = Arc::clone(&nvme.registers.bell);
+        nvme.worker = Some(WorkerThread::spawn(
+            &format!("disk-{}", config.id),
+            worker,
+            bell,
+        )?);
         Ok(nvme)
     }
 
@@ -193,9 +204,7 @@ impl Nvme {
         let limit = throttle.setter();
         let registers = Arc::new(Registers::new()?);
         let size = Size::new(limits.size)?;
-        let (asker, asked) = asking();
         let worker = NvmeWorker::new(Parts {
-            asked,
             backend,
             limits,
             size: size.clone(),
@@ -205,7 +214,7 @@ impl Nvme {
             mem: wiring.mem,
             vectors: vectors.clone(),
             identity: Identity::new(&config.id, &config.serial, blocks).with(identity),
-        });
+        })?;
         let bells = (FIRST_IO_DOORBELL..DOORBELLS_COUNT as u64)
             .map(|index| (DOORBELLS + 4 * index, registers.bell.clone()));
         let nvme = Self {
@@ -219,7 +228,6 @@ impl Nvme {
             resets: Counter::default(),
             slow_doorbells: Counter::default(),
             has_pin: false,
-            asker,
             worker: None,
         };
         Ok((nvme, worker))
@@ -331,15 +339,5 @@ impl PciFunction for Nvme {
 
     fn part(&mut self) -> Option<&mut dyn Part> {
         Some(self)
-    }
-}
-
-impl Drop for Nvme {
-    fn drop(&mut self) {
-        self.registers.end();
-        if let Some(worker) = self.worker.take() {
-            // A worker that panicked has said so on standard error.
-            let _ = worker.join();
-        }
     }
 }

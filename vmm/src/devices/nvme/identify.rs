@@ -1,34 +1,40 @@
-//! What the controller and its namespace say of themselves (NVMe 1.4 §5.15.2).
+//! The data that the Identify command returns (NVMe 1.4 §5.15.2).
 
+mod layout;
+
+use zerocopy::little_endian::{U16, U32, U64, U128};
+use zerocopy::{FromZeros, transmute};
+
+use self::layout::{Controller, Descriptors, Namespace};
 use super::registers::VERSION;
 use crate::config::DiskIdentity;
 use crate::devices::common::disk_limits::{Limits, SERIAL_LEN, pad};
 use crate::disk::{Access, Blocks};
 
-/// Bytes of every such structure.
+/// The size of each Identify data structure.
 pub const BYTES: usize = 4096;
-/// The one namespace.
+/// The ID of the only namespace.
 pub const NAMESPACE: u32 = 1;
-/// Of a whole command: 2^8 pages.
+/// The most bytes that one command transfers.
 pub const DATA_MAX: u64 = 4096 << MDTS;
 const MDTS: u8 = 8;
 /// Asynchronous event requests that can be outstanding.
 pub const EVENT_REQUESTS_MAX: usize = 4;
-/// What it says of its temperature: 27 °C.
+/// The reported temperature: 27 °C.
 pub const TEMPERATURE_KELVIN: u16 = 300;
-/// From where on a driver is warned unless it says otherwise.
+/// The default threshold for temperature warnings.
 pub const WARNING_KELVIN: u16 = 343;
-/// The firmware slot log has it too.
+/// The firmware revision.
 pub const FIRMWARE: &[u8; 8] = b"1       ";
 
-/// Its vendor: that of virtio, whose numbers from 0x10f0 on are for others' use.
+/// virtio's PCI vendor ID, whose device IDs from 0x10f0 on are free for other uses.
 pub const VENDOR: u16 = 0x1af4;
-/// Its number.
+/// The PCI device ID.
 pub const DEVICE: u16 = 0x10f0;
 
 const MODEL: &str = "limiquantix NVMe disk";
 
-/// Who a disk is.
+/// A disk's identifiers and block sizes.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// Padded with blanks.
@@ -36,14 +42,13 @@ pub struct Identity {
     model: String,
     /// An EUI-64 or an NGUID, or empty.
     wwn: Vec<u8>,
-    /// The same for the same disk, another one for every other of the machine.
+    /// Stable for a disk, and unique within its VM.
     uuid: [u8; 16],
-    /// What it is made of.
-    pub blocks: Blocks,
+    blocks: Blocks,
 }
 
 impl Identity {
-    /// Of the disk `id`.
+    /// The default identity of the disk `id`.
     pub fn new(id: &str, serial: &str, blocks: Blocks) -> Self {
         let mut padded = [b' '; SERIAL_LEN];
         for (to, from) in padded.iter_mut().zip(serial.bytes()) {
@@ -75,111 +80,107 @@ impl Identity {
         self
     }
 
-    /// The controller.
-    pub fn controller(&self, size: u64, page: &mut [u8; BYTES]) {
-        page.fill(0);
-        pad(&mut page[24..64], &self.model);
-        let mut put = |at: usize, bytes: &[u8]| page[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, &VENDOR.to_le_bytes());
-        put(2, &VENDOR.to_le_bytes());
-        put(4, &self.serial);
-        put(64, FIRMWARE);
-        put(72, &[6]);
-        put(77, &[MDTS]);
-        put(80, &VERSION.to_le_bytes());
-        // To be ready, and to shut down with all in flight: at most, in microseconds.
-        put(84, &1_000_000_u32.to_le_bytes());
-        put(88, &60_000_000_u32.to_le_bytes());
-        // Asynchronous events: attributes of a namespace.
-        put(92, &(1_u32 << 8).to_le_bytes());
-        // An I/O controller.
-        put(111, &[1]);
-        // Optional: doorbell buffers.
-        put(256, &(1_u16 << 8).to_le_bytes());
-        // Aborts at once, event requests; one firmware, not to be written.
-        put(258, &[3, EVENT_REQUESTS_MAX as u8 - 1, 0b11]);
-        // Logs: effects of commands, from any offset on.
-        put(261, &[0b110]);
-        put(266, &WARNING_KELVIN.to_le_bytes());
-        put(268, &(WARNING_KELVIN + 10).to_le_bytes());
-        put(280, &size.to_le_bytes());
-        // Entries of queues, as powers of two: required and largest.
-        put(512, &[0x66, 0x44]);
-        put(516, &NAMESPACE.to_le_bytes());
-        // Optional: dataset management, write zeroes.
-        put(520, &(1_u16 << 2 | 1 << 3).to_le_bytes());
-        // A volatile write cache, which a flush of all namespaces flushes too.
-        put(525, &[0b111]);
-        // No power loss leaves half of one block.
-        let text = format!("nqn.2014-08.org.nvmexpress:uuid:{}", written(&self.uuid));
-        put(768, text.as_bytes());
+    /// The Identify Controller data of a disk of `size` bytes. Doorbell buffers must not be offered
+    /// while the interrupt pin is in use, because the pin needs every head doorbell.
+    pub fn controller(&self, size: u64, offers_doorbell_buffer: bool) -> [u8; BYTES] {
+        let mut data = Controller {
+            vid: U16::new(VENDOR),
+            ssvid: U16::new(VENDOR),
+            sn: self.serial,
+            fr: *FIRMWARE,
+            rab: 6,
+            mdts: MDTS,
+            ver: U32::new(VERSION),
+            // The longest times to resume and to shut down, in microseconds.
+            rtd3r: U32::new(1_000_000),
+            rtd3e: U32::new(60_000_000),
+            // Namespace attribute notices.
+            oaes: U32::new(1 << 8),
+            // An I/O controller.
+            cntrltype: 1,
+            oacs: U16::new(u16::from(offers_doorbell_buffer) << 8),
+            acl: 3,
+            aerl: EVENT_REQUESTS_MAX as u8 - 1,
+            // One read-only firmware slot.
+            frmw: 0b11,
+            // The command effects log, and offsets into log pages.
+            lpa: 0b110,
+            wctemp: U16::new(WARNING_KELVIN),
+            cctemp: U16::new(WARNING_KELVIN + 10),
+            tnvmcap: U128::new(size.into()),
+            // Queue entries of exactly 64 and 16 bytes.
+            sqes: 0x66,
+            cqes: 0x44,
+            nn: U32::new(NAMESPACE),
+            // Dataset Management and Write Zeroes.
+            oncs: U16::new(1 << 2 | 1 << 3),
+            // A volatile write cache, which a flush of all namespaces also flushes.
+            vwc: 0b111,
+            ..Controller::new_zeroed()
+        };
+        pad(&mut data.mn, &self.model);
+        let nqn = format!("nqn.2014-08.org.nvmexpress:uuid:{}", hyphenated(&self.uuid));
+        data.subnqn[..nqn.len()].copy_from_slice(nqn.as_bytes());
+        transmute!(data)
     }
 
-    /// The namespace.
-    pub fn namespace(&self, limits: &Limits, page: &mut [u8; BYTES]) {
-        page.fill(0);
-        let mut put = |at: usize, bytes: &[u8]| page[at..at + bytes.len()].copy_from_slice(bytes);
-        for at in [0, 8, 16] {
-            put(at, &(limits.size / limits.block).to_le_bytes());
-        }
-        // Best sizes are told.
-        put(24, &[1 << 4]);
-        // Zeroes may be written as holes.
-        put(33, &[1 << 3]);
-        put(48, &limits.size.to_le_bytes());
+    /// The Identify Namespace data.
+    pub fn namespace(&self, limits: &Limits) -> [u8; BYTES] {
+        let (blocks, count) = (self.blocks, U64::new(limits.size / limits.block));
         let in_blocks = |bytes: u32| {
-            let blocks = u64::from(bytes) / limits.block;
-            (blocks.clamp(1, 1 << 16) - 1) as u16
+            let count = u64::from(bytes) / limits.block;
+            U16::new((count.clamp(1, 1 << 16) - 1) as u16)
         };
-        let [physical, discard] = [self.blocks.physical, self.blocks.discard].map(in_blocks);
-        // A best size that is not made of whole physical blocks is none.
-        let optimal = match self
-            .blocks
-            .optimal
-            .is_multiple_of(self.blocks.physical.max(1))
-        {
-            true => in_blocks(self.blocks.optimal),
-            false => 0,
+        let is_optimal_aligned = blocks.optimal.is_multiple_of(blocks.physical.max(1));
+        let data = Namespace {
+            nsze: count,
+            ncap: count,
+            nuse: count,
+            // The fields from NPWG to NOWS are valid.
+            nsfeat: 1 << 4,
+            // Write Zeroes can deallocate.
+            dlfeat: 1 << 3,
+            nvmcap: U128::new(limits.size.into()),
+            npwg: in_blocks(blocks.physical),
+            npwa: in_blocks(blocks.physical),
+            npdg: in_blocks(blocks.discard),
+            npda: in_blocks(blocks.discard),
+            nows: in_blocks(if is_optimal_aligned {
+                blocks.optimal
+            } else {
+                0
+            }),
+            nsattr: u8::from(limits.access == Access::ReadOnly),
+            nguid: self.wwn.as_slice().try_into().unwrap_or([0; 16]),
+            eui64: self.wwn.as_slice().try_into().unwrap_or([0; 8]),
+            lbaf0_lbads: limits.block.trailing_zeros() as u8,
+            ..Namespace::new_zeroed()
         };
-        for (at, value) in (64..)
-            .step_by(2)
-            .zip([physical, physical, discard, discard, optimal])
-        {
-            put(at, &value.to_le_bytes());
-        }
-        put(99, &[u8::from(limits.access == Access::ReadOnly)]);
-        put(if self.wwn.len() == 8 { 120 } else { 104 }, &self.wwn);
-        // The one format: no metadata, blocks of this power of two.
-        put(130, &[limits.block.trailing_zeros() as u8]);
+        transmute!(data)
     }
 
-    /// The names of the namespace: its WWN, or else a UUID. Linux would prefer the UUID.
-    pub fn descriptors(&self, page: &mut [u8; BYTES]) {
-        page.fill(0);
+    /// The namespace's identifier: its WWN, or else a UUID. Linux would prefer the UUID to a WWN.
+    pub fn descriptors(&self) -> [u8; BYTES] {
         let (kind, name) = match self.wwn.len() {
             8 => (1, &self.wwn[..]),
             16 => (2, &self.wwn[..]),
             _ => (3, &self.uuid[..]),
         };
-        page[..2].copy_from_slice(&[kind, name.len() as u8]);
-        page[4..4 + name.len()].copy_from_slice(name);
+        let mut data = Descriptors::new_zeroed();
+        (data.nidt, data.nidl) = (kind, name.len() as u8);
+        data.nid[..name.len()].copy_from_slice(name);
+        transmute!(data)
     }
 }
 
-/// Removes doorbell buffers from the controller's page. The pin needs every head doorbell.
-pub fn hide_doorbell_buffer(page: &mut [u8; BYTES]) {
-    page[257] &= !1;
+/// A namespace list that is empty, or holds the only namespace.
+pub fn namespace_list(is_listed: bool) -> [u8; BYTES] {
+    let mut list = [U32::ZERO; BYTES / 4];
+    list[0] = U32::new(if is_listed { NAMESPACE } else { 0 });
+    transmute!(list)
 }
 
-/// The active namespaces above `after`.
-pub fn active(after: u32, page: &mut [u8; BYTES]) {
-    page.fill(0);
-    if after < NAMESPACE {
-        page[..4].copy_from_slice(&NAMESPACE.to_le_bytes());
-    }
-}
-
-/// A custom UUID (RFC 9562 §5.8) of what the disk is called; FNV-1a twice, the halves apart by where they begin.
+/// A version 8 UUID (RFC 9562 §5.8) from two FNV-1a hashes of the disk's ID and serial number.
 fn uuid_of(id: &str, serial: &str) -> [u8; 16] {
     let hash = |basis: u64| {
         let bytes = id.bytes().chain([0]).chain(serial.bytes());
@@ -197,9 +198,10 @@ fn uuid_of(id: &str, serial: &str) -> [u8; 16] {
     uuid
 }
 
-fn written(uuid: &[u8; 16]) -> String {
-    let hex: String = uuid.iter().map(|byte| format!("{byte:02x}")).collect();
-    let [a, b, c, d, e] =
-        [(0, 8), (8, 12), (12, 16), (16, 20), (20, 32)].map(|(from, to)| &hex[from..to]);
-    format!("{a}-{b}-{c}-{d}-{e}")
+fn hyphenated(uuid: &[u8; 16]) -> String {
+    let groups = [0..4, 4..6, 6..8, 8..10, 10..16];
+    groups.map(|group| hex::encode(&uuid[group])).join("-")
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,19 +1,22 @@
 //! Log pages (NVMe 1.4 §5.14.1).
 
-use super::identify::{BYTES, FIRMWARE, NAMESPACE, TEMPERATURE_KELVIN};
+use zerocopy::little_endian::{U16, U32, U128};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+
+use super::identify::{self, BYTES, FIRMWARE, TEMPERATURE_KELVIN};
 use super::{admin, io};
 use crate::devices::common::disk_metrics::BlockCounters;
 
 const ERRORS: u8 = 0x01;
 const HEALTH: u8 = 0x02;
 const FIRMWARE_SLOTS: u8 = 0x03;
-/// Which namespaces have changed.
+/// The Changed Namespace List.
 pub const CHANGED: u8 = 0x04;
 const EFFECTS: u8 = 0x05;
 
-/// What the pages tell.
-pub struct Facts<'a> {
-    /// What has been done.
+/// The state that the pages report.
+pub struct LogInputs<'a> {
+    /// The disk's counters.
     pub counters: &'a BlockCounters,
     /// The temperature is beyond its threshold.
     pub warned: bool,
@@ -21,57 +24,97 @@ pub struct Facts<'a> {
     pub changed: bool,
 }
 
-/// Fills the page of that number and says how long it is; nothing if there is none.
-pub fn page(number: u8, facts: &Facts<'_>, page: &mut [u8; BYTES]) -> Option<usize> {
-    page.fill(0);
+/// SMART / Health Information (§5.14.1.2).
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct HealthLog {
+    critical_warning: u8,
+    temperature: U16,
+    available_spare: u8,
+    spare_threshold: u8,
+    _unused0: [u8; 27],
+    units_read: U128,
+    units_written: U128,
+    reads: U128,
+    writes: U128,
+    _unused1: [u8; 64],
+    media_errors: U128,
+    _unused2: [u8; 336],
+}
+
+const _: () = assert!(size_of::<HealthLog>() == 512);
+
+/// Firmware Slot Information (§5.14.1.3).
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct FirmwareLog {
+    active_slot: u8,
+    _unused0: [u8; 7],
+    revision: [u8; 8],
+    _unused1: [u8; 496],
+}
+
+const _: () = assert!(size_of::<FirmwareLog>() == 512);
+
+/// Commands Supported and Effects, by opcode (§5.14.1.5).
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct EffectsLog {
+    admin: [U32; 256],
+    io: [U32; 256],
+    _unused0: [u8; 2048],
+}
+
+const _: () = assert!(size_of::<EffectsLog>() == 4096);
+
+/// Writes the log page `number` to `page`. Returns its length, or `None` if it does not exist.
+pub fn page(number: u8, inputs: &LogInputs<'_>, page: &mut [u8; BYTES]) -> Option<usize> {
+    let mut put = |log: &[u8]| {
+        page[..log.len()].copy_from_slice(log);
+        Some(log.len())
+    };
     match number {
-        // One entry, that nothing has happened: errors are in the counters of the host.
-        ERRORS => Some(64),
-        HEALTH => {
-            health(facts, page);
-            Some(512)
-        }
+        // One empty entry. Errors are reported by the host's metrics.
+        ERRORS => put(&[0; 64]),
+        HEALTH => put(health(inputs).as_bytes()),
         FIRMWARE_SLOTS => {
-            page[0] = 1;
-            page[8..16].copy_from_slice(FIRMWARE);
-            Some(512)
+            let mut log = FirmwareLog::new_zeroed();
+            (log.active_slot, log.revision) = (1, *FIRMWARE);
+            put(log.as_bytes())
         }
-        CHANGED => {
-            if facts.changed {
-                page[..4].copy_from_slice(&NAMESPACE.to_le_bytes());
-            }
-            Some(BYTES)
-        }
+        CHANGED => put(&identify::namespace_list(inputs.changed)),
         EFFECTS => {
-            // Supported, and whether it changes what is in the namespace.
+            // Bit 0: the command is supported. Bit 1: it changes the namespace's data.
+            let mut log = EffectsLog::new_zeroed();
             for opcode in admin::SUPPORTED {
-                page[4 * usize::from(opcode)] = 1;
+                log.admin[usize::from(opcode)].set(1);
             }
-            for (opcode, changes) in io::SUPPORTED {
-                page[1024 + 4 * usize::from(opcode)] = 1 | u8::from(changes) << 1;
+            for (opcode, writes) in io::SUPPORTED {
+                log.io[usize::from(opcode)].set(1 | u32::from(writes) << 1);
             }
-            Some(BYTES)
+            put(log.as_bytes())
         }
         _ => None,
     }
 }
 
-fn health(facts: &Facts<'_>, page: &mut [u8; BYTES]) {
-    page[0] = u8::from(facts.warned) << 1;
-    page[1..3].copy_from_slice(&TEMPERATURE_KELVIN.to_le_bytes());
-    // All of the spare blocks are left; a tenth would be few.
-    page[3..5].copy_from_slice(&[100, 10]);
-    let counters = facts.counters;
-    // In thousands of 512 bytes.
-    let units = |bytes: u64| bytes.div_ceil(512_000);
-    let counts = [
-        units(counters.read_bytes.get()),
-        units(counters.write_bytes.get()),
-        counters.reads.get(),
-        counters.writes.get(),
-    ];
-    for (at, count) in (32..).step_by(16).zip(counts) {
-        page[at..at + 8].copy_from_slice(&count.to_le_bytes());
+fn health(inputs: &LogInputs<'_>) -> HealthLog {
+    /// The page counts data in thousands of 512 bytes.
+    const UNIT: u64 = 512_000;
+    let (counters, wide) = (inputs.counters, |count: u64| U128::new(count.into()));
+    HealthLog {
+        critical_warning: u8::from(inputs.warned) << 1,
+        temperature: U16::new(TEMPERATURE_KELVIN),
+        available_spare: 100,
+        spare_threshold: 10,
+        units_read: wide(counters.read_bytes.get().div_ceil(UNIT)),
+        units_written: wide(counters.write_bytes.get().div_ceil(UNIT)),
+        reads: wide(counters.reads.get()),
+        writes: wide(counters.writes.get()),
+        media_errors: wide(counters.errors.get()),
+        ..HealthLog::new_zeroed()
     }
-    page[160..168].copy_from_slice(&counters.errors.get().to_le_bytes());
 }
+
+#[cfg(test)]
+mod tests;

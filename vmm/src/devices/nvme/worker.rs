@@ -1,23 +1,22 @@
-//! The thread that carries a disk's commands to its backend and the answers back.
+//! The worker of an NVMe disk: it fetches commands from the queues and posts their completions.
 //!
-//! Each command in flight has a slot, and a promised place in its completion queue: one that could not be answered is left
-//! in its submission queue. So nothing grows, and an answer always has where to go.
+//! A command is fetched only if a slot is free and an entry of its completion queue can be
+//! reserved. Memory use is therefore bounded, and a completion always has a place. `requests` runs
+//! the commands on the backend, and `state` saves and restores the controller.
 
-#![allow(unsafe_code)] // UNSAFETY: a backend is given addresses in guest memory; see `DiskBackend::submit`.
-
+mod requests;
 pub(super) mod state;
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
-use std::time::Duration;
 
-use self::state::Asked;
+use self::requests::{INTERNAL, Slot};
 use super::admin::Reply;
-use super::command::Status;
+use super::command::{Command, Status};
 use super::features::Features;
 use super::identify::{BYTES, EVENT_REQUESTS_MAX, Identity};
-use super::io::{Range, next_discard, parse};
+use super::io::{Range, parse};
 use super::prp::PAGE;
 use super::queue::{Completions, QueueFault, Submissions};
 use super::registers::{
@@ -25,60 +24,28 @@ use super::registers::{
 };
 use crate::devices::common::disk_limits::Limits;
 use crate::devices::common::disk_metrics::BlockCounters;
-use crate::devices::common::polling::Polling;
+use crate::devices::common::event_loop::{EventHandler, Events, Next, WAKE};
 use crate::devices::common::resize::Size;
 use crate::devices::common::segments::Segments;
 use crate::devices::common::throttle::Throttle;
-use crate::devices::common::wait::{Trigger, Waiter};
-use crate::dirty;
-use crate::disk::transfer::{Ended, Transfer};
+use crate::devices::common::wait::Trigger;
+use crate::devices::common::worker_thread::DeviceWorker;
+use crate::disk::transfer::Ended;
 use crate::disk::{DiskBackend, DiskOp};
 use crate::memory::GuestMemory;
 use crate::pci::msix::MsixVectors;
 
-/// Commands in flight.
+/// The most commands in flight.
 pub(super) const SLOTS: usize = 256;
-/// Segments of a command's data: a page each, and one that begins within a page.
+/// The most segments of a command's data: one per page, plus one for an unaligned start.
 const SEGMENTS_MAX: usize = (super::identify::DATA_MAX / PAGE) as usize + 1;
-/// All queues of one kind, the admin queue being the first.
+/// The number of submission queues, and of completion queues. Queue 0 is the admin queue.
 const QUEUES: usize = IO_QUEUES_MAX as usize + 1;
-/// A request of our own, which nobody waits for in a queue.
-const OURS: u16 = u16::MAX;
 
-/// A command in flight, or room for one.
-struct Slot {
-    /// The submission queue it came from.
-    queue: u16,
-    command: u16,
-    transfer: Transfer,
-    /// What is to be discarded.
-    ranges: Vec<Range>,
-    /// What is to be done after that, and after the transfer.
-    then: [Option<DiskOp>; 2],
-}
+const LIMIT: u64 = 0;
+const SIZE: u64 = 1;
 
-const EMPTY: Slot = Slot {
-    queue: OURS,
-    command: 0,
-    transfer: Transfer::EMPTY,
-    ranges: Vec::new(),
-    then: [None; 2],
-};
-
-impl Slot {
-    /// Turns to what is to be done next; false if nothing is left.
-    fn go_on(&mut self) -> bool {
-        let next = next_discard(&mut self.ranges);
-        let next = next.or_else(|| self.then.iter_mut().find_map(Option::take));
-        match next {
-            Some(op) => self.transfer.op = op,
-            None => return false,
-        }
-        true
-    }
-}
-
-/// What the controller is made of.
+/// The arguments of [`NvmeWorker::new`].
 pub(super) struct Parts {
     pub(super) backend: Box<dyn DiskBackend>,
     pub(super) limits: Limits,
@@ -89,7 +56,6 @@ pub(super) struct Parts {
     pub(super) mem: Arc<GuestMemory>,
     pub(super) vectors: Arc<MsixVectors>,
     pub(super) identity: Identity,
-    pub(super) asked: Asked,
 }
 
 pub(crate) struct NvmeWorker {
@@ -105,40 +71,82 @@ pub(crate) struct NvmeWorker {
     pub(super) submissions: [Option<Submissions>; QUEUES],
     pub(super) completions: [Option<Completions>; QUEUES],
     pub(super) features: Features,
-    /// Where the driver keeps the numbers of its queues, and where we say from which on it is to ring.
+    /// The addresses of the shadow doorbell buffer and the EventIdx buffer (NVMe 1.4 §7.13).
     pub(super) doorbell_buffer: Option<(u64, u64)>,
     pub(super) event_requests: Vec<u16>,
-    /// The namespace has changed since the driver read that it had; and it has been told so.
+    /// The namespace has changed since the driver last read the changed namespace list.
     pub(super) changed: bool,
-    pub(super) told: bool,
+    /// An asynchronous event has announced that change.
+    pub(super) is_change_reported: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
-    again: Vec<usize>,
-    over: Vec<(usize, Ended)>,
-    /// The queue whose turn it is.
+    /// The slots that need another backend request, and those whose command has ended.
+    unfinished: Vec<usize>,
+    finished: Vec<(usize, Ended)>,
+    /// The next I/O queue in the round robin.
     next: usize,
-    /// A completion queue has no room for what is to be taken.
+    /// A command waits for an entry in its completion queue.
     full: bool,
     pub(super) segments: Segments,
     ranges: Vec<Range>,
     pub(super) page: Box<[u8; BYTES]>,
-    /// The resets that were done.
+    /// The number of resets that have been handled.
     epoch: u32,
     enabled: bool,
-    /// What is asked of it while the machine is saved, and whether it is.
-    asked: Asked,
-    stands: bool,
-    polling: Polling,
+    /// The state was saved or restored, and no command may start.
+    is_paused: bool,
+    /// An overlay has replaced the backend, and its completion event is not watched yet.
+    has_new_backend: bool,
+    events: Events,
 }
 
-const BELL: u64 = 0;
-const DONE: u64 = 1;
-const LIMIT: u64 = 2;
-const SIZE: u64 = 3;
+impl EventHandler for NvmeWorker {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
+    }
+
+    fn process(&mut self) -> io::Result<Next> {
+        if std::mem::take(&mut self.has_new_backend) {
+            self.watch_backend()?;
+        }
+        Ok(match !self.is_paused && self.step() {
+            true => Next::Continue,
+            false => Next::for_disk(self.in_flight()),
+        })
+    }
+
+    fn event(&mut self, token: u64) -> io::Result<()> {
+        match token {
+            LIMIT => self.throttle.woken(),
+            _ => self.changed |= self.grow(),
+        }
+        Ok(())
+    }
+}
+
+impl DeviceWorker for NvmeWorker {
+    fn start(&mut self) -> io::Result<()> {
+        let waiter = &self.events.waiter;
+        self.throttle.watch(waiter, LIMIT)?;
+        waiter.add(&self.size.event, SIZE, Trigger::Level)?;
+        self.watch_backend()
+    }
+
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.counters.faults.report_exit(&error);
+            self.registers.set_status(CSTS_FATAL);
+        }
+        self.drain();
+        self.registers.end();
+    }
+}
 
 impl NvmeWorker {
-    pub(super) fn new(parts: Parts) -> Self {
-        Self {
+    pub(super) fn new(parts: Parts) -> io::Result<Self> {
+        Ok(Self {
             backend: parts.backend,
             limits: parts.limits,
             size: parts.size,
@@ -154,11 +162,11 @@ impl NvmeWorker {
             doorbell_buffer: None,
             event_requests: Vec::with_capacity(EVENT_REQUESTS_MAX),
             changed: false,
-            told: false,
-            slots: std::iter::repeat_with(|| EMPTY).take(SLOTS).collect(),
+            is_change_reported: false,
+            slots: std::iter::repeat_with(|| Slot::EMPTY).take(SLOTS).collect(),
             free: (0..SLOTS).collect(),
-            again: Vec::with_capacity(SLOTS),
-            over: Vec::with_capacity(SLOTS),
+            unfinished: Vec::with_capacity(SLOTS),
+            finished: Vec::with_capacity(SLOTS),
             next: 0,
             full: false,
             segments: Segments::with_capacity(SEGMENTS_MAX),
@@ -166,73 +174,40 @@ impl NvmeWorker {
             page: Box::new([0; BYTES]),
             epoch: 0,
             enabled: false,
-            asked: parts.asked,
-            stands: false,
-            polling: Polling::for_this_host(),
-        }
+            is_paused: false,
+            has_new_backend: false,
+            events: Events::new()?,
+        })
     }
 
-    /// The thread: until it is over.
-    pub(super) fn serve(&mut self) {
-        if let Err(error) = self.try_serve() {
-            // The kernel refused us an epoll set: without it nothing can be done, and the driver learns that.
-            self.counters.faults.report_exit(&error);
-            self.registers.set_status(CSTS_FATAL);
-        }
-        self.drain();
-        self.registers.end();
+    fn watch_backend(&self) -> io::Result<()> {
+        let completions = self.backend.completion_event();
+        self.events.waiter.add(completions, WAKE, Trigger::Edge)
     }
 
-    fn try_serve(&mut self) -> io::Result<()> {
-        let registers = Arc::clone(&self.registers);
-        let mut waiter = Waiter::new()?;
-        waiter.add(&*registers.bell, BELL, Trigger::Edge)?;
-        waiter.add(self.backend.completion_event(), DONE, Trigger::Edge)?;
-        self.throttle.watch(&waiter, LIMIT)?;
-        waiter.add(&self.size.event, SIZE, Trigger::Level)?;
-        let mut more = false;
-        while !registers.is_over() {
-            let (timeout_ms, in_flight) = (if more { 0 } else { -1 }, self.in_flight());
-            self.polling.wait(&mut waiter, timeout_ms, in_flight)?;
-            for token in waiter.tokens() {
-                match token {
-                    LIMIT => self.throttle.woken(),
-                    SIZE => self.changed |= self.grow(),
-                    // A doorbell or completions: the next step looks at all there is. Nobody reads how often they rang.
-                    _ => {}
-                }
-            }
-            if self.serve_asked() && self.size.serve_cover(&mut self.backend) {
-                waiter.add(self.backend.completion_event(), DONE, Trigger::Edge)?;
-            }
-            more = !self.stands && self.step();
-        }
-        Ok(())
-    }
-
-    /// Gives the disk the size that is wanted, if one is; true if it is another one then.
+    /// Applies a requested resize. Returns whether the size has changed.
     pub(super) fn grow(&mut self) -> bool {
         let Limits { size, block, .. } = &mut self.limits;
         self.size.grow(size, *block, self.backend.as_mut())
     }
 
-    /// Everything there is to do at this moment; true if there may be more at once.
+    /// Does all the work that is possible now. Returns whether more work may be ready.
     pub(crate) fn step(&mut self) -> bool {
         let epoch = self.registers.epoch();
         if epoch != self.epoch {
             self.epoch = epoch;
-            self.stop();
+            self.reset();
             self.registers.settle(epoch);
         }
         let cc = self.registers.cc();
         let status = self.registers.status();
         let result = if cc & CC_ENABLE != 0 && !self.enabled && status & CSTS_FATAL == 0 {
-            self.start(cc)
+            self.enable(cc)
         } else {
             Ok(())
         };
         let result = result.and_then(|()| match self.enabled {
-            true => self.turn(),
+            true => self.process_queues(),
             false => Ok(false),
         });
         if cc & CC_SHUTDOWN != 0 && self.registers.status() & CSTS_SHUT_DOWN == 0 {
@@ -240,7 +215,7 @@ impl NvmeWorker {
         }
         result.unwrap_or_else(|error| {
             self.counters.faults.report_stop(&error);
-            // What is in flight ends in guest memory that the driver may soon use for something else.
+            // The driver may reuse the buffers of the requests in flight once it sees the failure.
             self.drain();
             self.enabled = false;
             self.registers.set_status(CSTS_FATAL);
@@ -248,12 +223,12 @@ impl NvmeWorker {
         })
     }
 
-    /// The driver enables the controller.
-    fn start(&mut self, cc: u32) -> Result<(), QueueFault> {
-        /// Command sets, page sizes and arbitrations other than the first.
-        const OTHERS: u32 = 0b111 << 4 | 0xf << 7 | 0b111 << 11;
+    /// Creates the admin queues, after the driver has set CC.EN.
+    fn enable(&mut self, cc: u32) -> Result<(), QueueFault> {
+        /// CC.CSS, CC.MPS and CC.AMS, for which only zero is supported.
+        const UNSUPPORTED: u32 = 0b111 << 4 | 0xf << 7 | 0b111 << 11;
         let [(tail_size, tail_base), (head_size, head_base)] = self.registers.admin_queues();
-        if cc & OTHERS != 0 || tail_size < 2 || head_size < 2 {
+        if cc & UNSUPPORTED != 0 || tail_size < 2 || head_size < 2 {
             return Err(QueueFault::Enable);
         }
         let mem = &self.mem;
@@ -268,15 +243,15 @@ impl NvmeWorker {
         Ok(())
     }
 
-    /// The controller is reset: what is in flight ends, the rest is forgotten.
-    fn stop(&mut self) {
+    /// Waits for the requests in flight, then drops all queues and settings.
+    fn reset(&mut self) {
         self.drain();
         self.submissions = Default::default();
         self.completions = Default::default();
         self.features = Features::default();
         self.doorbell_buffer = None;
         self.event_requests.clear();
-        (self.changed, self.told, self.enabled) = (false, false, false);
+        (self.changed, self.is_change_reported, self.enabled) = (false, false, false);
         self.throttle.woken();
         self.registers.want_heads(false);
         self.registers.set_buffered(false);
@@ -285,12 +260,12 @@ impl NvmeWorker {
         self.counters.faults.health.reset();
     }
 
-    /// The driver is about to go: everything that was answered becomes durable.
+    /// Handles a shutdown notification by making all completed writes durable.
     fn shut_down(&mut self) {
         self.drain();
         if let Some(index) = self.free.pop() {
             let slot = &mut self.slots[index];
-            slot.queue = OURS;
+            slot.queue = INTERNAL;
             slot.then = [None; 2];
             slot.transfer.op = DiskOp::Flush;
             if !self.submit(index) {
@@ -302,17 +277,18 @@ impl NvmeWorker {
         self.registers.set_status(status | CSTS_SHUT_DOWN);
     }
 
-    /// Answers what is over, begins what is new, interrupts the driver; true if there may be more at once.
-    fn turn(&mut self) -> Result<bool, QueueFault> {
+    /// Posts completions, starts new commands and interrupts the driver. Returns whether more
+    /// commands may be ready.
+    fn process_queues(&mut self) -> Result<bool, QueueFault> {
         self.full = false;
         self.complete()?;
-        self.look()?;
-        self.take_admin()?;
-        self.take_all()?;
+        self.read_tails()?;
+        self.fetch_admin()?;
+        self.fetch_io()?;
         self.counters.set_in_flight(self.in_flight() as u64);
-        // A ring that refuses everything (out of memory) is asked again at the next turn.
+        // If io_uring is out of memory, the next round submits the requests again.
         let _ = self.backend.commit();
-        let more = self.listen()?;
+        let more = self.arm_doorbells()?;
         self.interrupt();
         Ok(more)
     }
@@ -328,8 +304,11 @@ impl NvmeWorker {
         registers.pin.set_pending(pending);
     }
 
-    /// A doorbell that makes no sense is told of, and ignored; everything else stops the controller.
-    pub(super) fn unless_nonsense(&self, result: Result<(), QueueFault>) -> Result<(), QueueFault> {
+    /// Logs and ignores an invalid doorbell value. Any other fault stops the controller.
+    pub(super) fn ignore_bad_doorbell(
+        &self,
+        result: Result<(), QueueFault>,
+    ) -> Result<(), QueueFault> {
         match result {
             Err(fault @ QueueFault::Doorbell { .. }) => {
                 self.counters.faults.report(&fault);
@@ -339,19 +318,19 @@ impl NvmeWorker {
         }
     }
 
-    /// Looks how far the driver has filled its queues.
-    fn look(&mut self) -> Result<(), QueueFault> {
+    /// Reads the tail doorbells of all submission queues.
+    fn read_tails(&mut self) -> Result<(), QueueFault> {
         for id in 0..=IO_QUEUES_MAX {
             if let Some(queue) = &mut self.submissions[usize::from(id)] {
                 let looked = queue.look(self.registers.tail(id), &self.mem);
-                self.unless_nonsense(looked)?;
+                self.ignore_bad_doorbell(looked)?;
             }
         }
         Ok(())
     }
 
-    /// Asks the driver to ring for what comes next; true if something has come in between.
-    fn listen(&mut self) -> Result<bool, QueueFault> {
+    /// Asks the driver to ring for its next entries. Returns whether a command arrived meanwhile.
+    fn arm_doorbells(&mut self) -> Result<bool, QueueFault> {
         self.registers.want_heads(self.full);
         if self.doorbell_buffer.is_none() && !self.full {
             return Ok(false);
@@ -364,9 +343,9 @@ impl NvmeWorker {
                 queue.listen(&self.mem)?;
             }
         }
-        // The driver sees what we have asked before we look again.
+        // The driver must see the event indices before the doorbells are read again.
         fence(Ordering::SeqCst);
-        self.look()?;
+        self.read_tails()?;
         if self.free.is_empty() || self.throttle.is_waiting() {
             return Ok(false);
         }
@@ -375,7 +354,7 @@ impl NvmeWorker {
                 .as_ref()
                 .filter(|queue| !queue.is_empty());
             if let Some(completions) = waiting.map(|queue| queue.completions)
-                && self.has_room(completions)?
+                && self.has_capacity(completions)?
             {
                 return Ok(true);
             }
@@ -383,19 +362,19 @@ impl NvmeWorker {
         Ok(false)
     }
 
-    fn has_room(&mut self, completions: u16) -> Result<bool, QueueFault> {
+    fn has_capacity(&mut self, completions: u16) -> Result<bool, QueueFault> {
         let Some(queue) = &mut self.completions[usize::from(completions)] else {
             return Ok(false);
         };
         match queue.has_room(self.registers.head(completions), &self.mem) {
             Ok(room) => Ok(room),
-            Err(fault) => self.unless_nonsense(Err(fault)).map(|()| false),
+            Err(fault) => self.ignore_bad_doorbell(Err(fault)).map(|()| false),
         }
     }
 
-    /// Promises a place in a completion queue; false if there is none.
-    pub(super) fn promise(&mut self, completions: u16) -> Result<bool, QueueFault> {
-        if !self.has_room(completions)? {
+    /// Reserves an entry of a completion queue. Returns false if the queue is full.
+    pub(super) fn reserve_completion(&mut self, completions: u16) -> Result<bool, QueueFault> {
+        if !self.has_capacity(completions)? {
             self.full = true;
             return Ok(false);
         }
@@ -405,7 +384,7 @@ impl NvmeWorker {
         Ok(true)
     }
 
-    fn take_admin(&mut self) -> Result<(), QueueFault> {
+    fn fetch_admin(&mut self) -> Result<(), QueueFault> {
         loop {
             let Some(queue) = &self.submissions[0] else {
                 return Ok(());
@@ -413,7 +392,7 @@ impl NvmeWorker {
             let Some(command) = queue.peek(&self.mem)? else {
                 break;
             };
-            if !self.promise(0)? {
+            if !self.reserve_completion(0)? {
                 break;
             }
             if let Some(queue) = &mut self.submissions[0] {
@@ -421,10 +400,10 @@ impl NvmeWorker {
             }
             match self.admin(&command)? {
                 Ok(Reply::Now(result)) => {
-                    self.answer(0, command.id(), Status::SUCCESS, result)?;
+                    self.post_completion(0, command.id(), Status::SUCCESS, result)?;
                 }
                 Ok(Reply::Later) => {}
-                // Its place is promised once there is something to tell.
+                // The entry is reserved again when an event occurs.
                 Ok(Reply::Event) => {
                     if let Some(queue) = &mut self.completions[0] {
                         queue.release();
@@ -432,16 +411,16 @@ impl NvmeWorker {
                 }
                 Err(status) => {
                     self.count_refusal("NVMe admin", &command, status);
-                    self.answer(0, command.id(), status, 0)?;
+                    self.post_completion(0, command.id(), status, 0)?;
                 }
             }
         }
-        self.tell_events()
+        self.report_events()
     }
 
-    /// Takes what is in the I/O queues. Where they share a limit it is one command of each in turn, beginning with the one
-    /// that had to wait: none uses up what is for all.
-    fn take_all(&mut self) -> Result<(), QueueFault> {
+    /// Fetches commands from the I/O queues. Under a rate limit the queues take turns, one command
+    /// each, so that none starves. The queue that had to wait goes first.
+    fn fetch_io(&mut self) -> Result<(), QueueFault> {
         let most = match self.throttle.is_limited() {
             true => 1,
             false => usize::MAX,
@@ -454,7 +433,7 @@ impl NvmeWorker {
                     return Ok(());
                 }
                 let at = self.next % (QUEUES - 1);
-                more |= self.take(at + 1, most)?;
+                more |= self.fetch_queue(at + 1, most)?;
                 if !self.throttle.is_waiting() {
                     self.next = at + 1;
                 }
@@ -463,8 +442,8 @@ impl NvmeWorker {
         Ok(())
     }
 
-    /// Takes up to so many commands of a queue; true if there may be more.
-    fn take(&mut self, id: usize, mut most: usize) -> Result<bool, QueueFault> {
+    /// Fetches up to `most` commands from a queue. Returns whether it may have more.
+    fn fetch_queue(&mut self, id: usize, mut most: usize) -> Result<bool, QueueFault> {
         while !self.free.is_empty() {
             let Some(queue) = &self.submissions[id] else {
                 return Ok(false);
@@ -477,7 +456,7 @@ impl NvmeWorker {
                 return Ok(true);
             }
             most -= 1;
-            if !self.has_room(completions)? {
+            if !self.has_capacity(completions)? {
                 self.full = true;
                 return Ok(false);
             }
@@ -492,7 +471,7 @@ impl NvmeWorker {
             if !self.throttle.admits(task.map_or(0, |task| task.data)) {
                 return Ok(false);
             }
-            self.promise(completions)?;
+            self.reserve_completion(completions)?;
             if let Some(queue) = &mut self.submissions[id] {
                 queue.advance();
             }
@@ -506,12 +485,12 @@ impl NvmeWorker {
             if status.is_refusal() {
                 self.count_refusal("NVMe I/O", &command, status);
             }
-            self.answer(id as u16, command.id(), status, 0)?;
+            self.post_completion(id as u16, command.id(), status, 0)?;
         }
         Ok(false)
     }
 
-    fn count_refusal(&self, set: &'static str, command: &super::command::Command, status: Status) {
+    fn count_refusal(&self, set: &'static str, command: &Command, status: Status) {
         self.counters.refused.count();
         let (status, dwords) = (status.0, [1, 10, 11, 12].map(|it| command.dword(it)));
         let details = format_args!("status {status:#06x}, dwords 1 and 10 to 12 {dwords:08x?}");
@@ -520,112 +499,9 @@ impl NvmeWorker {
             .report(set, command.opcode(), details);
     }
 
-    /// Begins a task; its status if it is over already.
-    fn begin(&mut self, queue: u16, command: u16, task: super::io::Task) -> Option<Status> {
-        let index = self.free.pop()?;
-        let slot = &mut self.slots[index];
-        slot.queue = queue;
-        slot.command = command;
-        slot.then = task.ops;
-        std::mem::swap(&mut slot.ranges, &mut self.ranges);
-        slot.transfer.moved = 0;
-        slot.transfer.left = task.data;
-        slot.transfer.buffers.clear();
-        let over = if task.data > 0
-            && !(self.segments).host_buffers(&self.mem, &mut slot.transfer.buffers)
-        {
-            Some(Status::DATA_TRANSFER)
-        } else if !slot.go_on() {
-            Some(Status::SUCCESS)
-        } else if !self.submit(index) {
-            Some(self.slots[index].status(Ended::Failed))
-        } else {
-            None
-        };
-        if over.is_some() {
-            self.free.push(index);
-        }
-        over
-    }
-
-    fn submit(&mut self, index: usize) -> bool {
-        let transfer = &self.slots[index].transfer;
-        let buffers: &[_] = match transfer.op {
-            DiskOp::Read { .. } | DiskOp::Write { .. } => &transfer.buffers,
-            DiskOp::Flush | DiskOp::Discard { .. } | DiskOp::WriteZeroes { .. } => &[],
-        };
-        // SAFETY: the buffers are guest memory, which is mapped for as long as the machine lives and thus longer than
-        // this thread, and which this worker holds an `Arc` of. The slot is not touched before its completion: it is not
-        // free, and `slots` keeps its length. The worker drains before it ends.
-        let submitted = unsafe { self.backend.submit(index as u64, transfer.op, buffers) };
-        if submitted.is_err() {
-            self.counters.errors.count();
-        }
-        submitted.is_ok()
-    }
-
-    /// Answers every command that is over.
-    fn complete(&mut self) -> Result<(), QueueFault> {
-        let Self {
-            backend,
-            slots,
-            again,
-            over,
-            counters,
-            mem,
-            ..
-        } = self;
-        backend.complete(&mut |token, result| {
-            let index = token as usize;
-            let Some(slot) = slots.get_mut(index) else {
-                return;
-            };
-            dirty::note_written(mem, slot.transfer.written());
-            match slot.transfer.after(result) {
-                None => again.push(index),
-                Some(ended) => {
-                    if ended == Ended::Done {
-                        counters.count(slot.transfer.op, slot.transfer.moved);
-                    }
-                    // A volume that gives no space back has taken the advice as well as it can.
-                    let discard = matches!(slot.transfer.op, DiskOp::Discard { .. });
-                    let ended = match ended {
-                        Ended::Unsupported if discard => Ended::Done,
-                        other => other,
-                    };
-                    match ended == Ended::Done && slot.go_on() {
-                        true => again.push(index),
-                        false => over.push((index, ended)),
-                    }
-                }
-            }
-        });
-        while let Some(index) = self.again.pop() {
-            if !self.submit(index) {
-                self.over.push((index, Ended::Failed));
-            }
-        }
-        let mut result = Ok(());
-        while let Some((index, ended)) = self.over.pop() {
-            let slot = &self.slots[index];
-            let status = slot.status(ended);
-            match ended {
-                Ended::Done => {}
-                Ended::Failed => self.counters.errors.count(),
-                Ended::Unsupported => self.counters.refused.count(),
-            }
-            let (queue, command) = (slot.queue, slot.command);
-            self.free.push(index);
-            if queue != OURS {
-                // All are over, even if one cannot be answered.
-                result = result.and(self.answer(queue, command, status, 0));
-            }
-        }
-        result
-    }
-
-    /// Answers a command that has a promised place, and who waited for the last one of its queue.
-    pub(super) fn answer(
+    /// Posts a completion into its reserved entry. After the last command of a queue that is being
+    /// deleted, also completes the deletion.
+    pub(super) fn post_completion(
         &mut self,
         queue: u16,
         command: u16,
@@ -643,42 +519,9 @@ impl NvmeWorker {
         match submissions.deleted_by {
             Some(deletion) if submissions.in_flight == 0 => {
                 self.submissions[usize::from(queue)] = None;
-                self.answer(0, deletion, Status::SUCCESS, 0)
+                self.post_completion(0, deletion, Status::SUCCESS, 0)
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Waits until nothing is in flight any more. Nothing new is begun.
-    pub(super) fn drain(&mut self) {
-        loop {
-            // The queues may be what is broken: what cannot be answered then is over all the same.
-            let _ = self.complete();
-            if self.in_flight() == 0 {
-                break;
-            }
-            let _ = self.backend.commit();
-            if self.backend.wait().is_err() {
-                // The kernel still has our addresses, so there is nothing to do but to ask again.
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        }
-        self.counters.set_in_flight(0);
-        self.interrupt();
-    }
-
-    pub(crate) fn in_flight(&self) -> usize {
-        self.slots.len() - self.free.len()
-    }
-}
-
-impl Slot {
-    fn status(&self, ended: Ended) -> Status {
-        match (ended, self.transfer.op) {
-            (Ended::Done, _) => Status::SUCCESS,
-            (Ended::Unsupported, _) => Status::INVALID_OPCODE,
-            (Ended::Failed, DiskOp::Read { .. }) => Status::READ_FAULT,
-            (Ended::Failed, _) => Status::WRITE_FAULT,
         }
     }
 }

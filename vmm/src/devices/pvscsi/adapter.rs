@@ -24,7 +24,7 @@ use crate::save::part::{RestorePartError, SavePartError};
 /// The most requests that have been read and not completed: the size of the largest request ring.
 const OUTSTANDING_MAX: u32 = 1024;
 /// How often a full completion or message ring is checked. No doorbell announces free entries.
-const POLL_MS: i32 = 10;
+const POLL_MS: u16 = 10;
 
 /// What the PCI function and the worker share.
 pub(super) struct Shared {
@@ -67,11 +67,8 @@ impl worker::Adapter for Adapter {
         &mut self.bus
     }
 
-    fn timeout_ms(&self) -> i32 {
-        match self.is_stalled && !self.is_paused {
-            true => POLL_MS,
-            false => -1,
-        }
+    fn timeout_ms(&self) -> Option<u16> {
+        (self.is_stalled && !self.is_paused).then_some(POLL_MS)
     }
 
     fn turn(&mut self) {
@@ -95,7 +92,7 @@ impl worker::Adapter for Adapter {
 impl Adapter {
     pub(super) fn new(shared: Arc<Shared>, mem: Arc<GuestMemory>) -> io::Result<Self> {
         Ok(Self {
-            bus: Bus::new(ScsiAddress::TARGETS, &shared.bell, mem)?,
+            bus: Bus::new(ScsiAddress::TARGETS, mem)?,
             shared,
             rings: None,
             is_broken: false,

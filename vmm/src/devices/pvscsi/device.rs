@@ -20,7 +20,8 @@ use super::rings::{MESSAGE_SETUP_WORDS, RingError, SETUP_WORDS, quad};
 use crate::config::ScsiAddress;
 use crate::devices::common::fault::FaultLog;
 use crate::devices::common::health::Health;
-use crate::devices::scsi::worker::{Start, Targets, Worker};
+use crate::devices::common::worker_thread::WorkerThread;
+use crate::devices::scsi::worker::{Start, Targets};
 use crate::interrupt::{EventLinks, InterruptError, Interrupts};
 use crate::memory::GuestMemory;
 use crate::metrics::Counter;
@@ -151,7 +152,7 @@ struct CommandRegisters {
 /// A PVSCSI controller.
 pub struct Pvscsi {
     /// The first field, so that the thread ends before the function is dropped.
-    pub(super) worker: Worker<Adapter>,
+    pub(super) worker: WorkerThread<Adapter>,
     function: Function,
     doorbells: Doorbells,
     command: CommandRegisters,
@@ -170,7 +171,7 @@ pub struct Pvscsi {
 impl Pvscsi {
     /// A controller without disks. `name` appears in messages and names its thread.
     pub fn new(name: &str, wiring: Wiring) -> Result<Self, CreatePvscsiError> {
-        Self::with_worker(name, wiring, Worker::spawn)
+        Self::with_worker(name, wiring, WorkerThread::spawn)
     }
 
     pub(super) fn with_worker(

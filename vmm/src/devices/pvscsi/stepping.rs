@@ -9,8 +9,9 @@ use super::device::*;
 use crate::config::RateLimits;
 use crate::devices::common::test_memory::memory;
 use crate::devices::common::test_outage::wait_until;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::devices::scsi::disk::TargetConfig;
-use crate::devices::scsi::worker::{Attached, Worker};
+use crate::devices::scsi::worker::Attached;
 use crate::disk::fake::{FakeDisk, Script};
 use crate::disk::{Access, DiskBackend};
 use crate::interrupt::Interrupts;
@@ -86,7 +87,7 @@ impl Bench {
     /// A controller at power-on.
     pub(crate) fn over(mem: Arc<GuestMemory>) -> Self {
         Self::build(mem, |wiring| {
-            Pvscsi::with_worker("pvscsi.0", wiring, Worker::without_thread)
+            Pvscsi::with_worker("pvscsi.0", wiring, WorkerThread::without_thread)
         })
     }
 

@@ -5,19 +5,15 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
-use vmm_sys_util::eventfd::EventFd;
-
 use super::disk::{Target, TargetState, Workspace};
 use super::request::{Outcome, Request, Undelivered};
 use super::worker::AttachError;
-use crate::devices::common::polling::Polling;
-use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::common::event_loop::Events;
 use crate::disk::DiskBackend;
 use crate::memory::GuestMemory;
 use crate::save::part::{RestorePartError, SavePartError};
 
 /// The kinds of events. The low byte of a token is the target.
-const BELL: u64 = 0;
 const DONE: u64 = 1 << 8;
 const LIMIT: u64 = 2 << 8;
 const SIZE: u64 = 3 << 8;
@@ -27,8 +23,7 @@ pub(crate) type SavedTargets<R> = Vec<(u8, TargetState<R>)>;
 
 /// Sets of targets have one bit for each.
 pub(crate) struct Bus<R: Request> {
-    waiter: Waiter,
-    polling: Polling,
+    pub(super) events: Events,
     /// The number of targets, at most 64.
     width: u8,
     targets: BTreeMap<u8, Target<R>>,
@@ -53,13 +48,10 @@ pub(crate) fn take_lowest(set: &mut u64) -> Option<u8> {
 }
 
 impl<R: Request> Bus<R> {
-    /// A bus without disks. A write to `bell` ends [`Self::poll`].
-    pub(crate) fn new(width: u8, bell: &EventFd, mem: Arc<GuestMemory>) -> io::Result<Self> {
-        let waiter = Waiter::new()?;
-        waiter.add(bell, BELL, Trigger::Edge)?;
+    /// A bus without disks.
+    pub(crate) fn new(width: u8, mem: Arc<GuestMemory>) -> io::Result<Self> {
         Ok(Self {
-            waiter,
-            polling: Polling::for_this_host(),
+            events: Events::new()?,
             width,
             targets: BTreeMap::new(),
             leaving: BTreeMap::new(),
@@ -71,23 +63,18 @@ impl<R: Request> Bus<R> {
         })
     }
 
-    /// Waits for an event, without a limit if the timeout is -1, and notes which targets have any.
-    pub(crate) fn poll(&mut self, timeout_ms: i32) -> io::Result<()> {
-        let in_flight = self.work.in_flight();
-        self.polling.wait(&mut self.waiter, timeout_ms, in_flight)?;
-        for token in self.waiter.tokens() {
-            let (kind, number) = (token & !0xff, token as u8);
-            let Some(target) = self.targets.get_mut(&number).filter(|_| kind != BELL) else {
-                continue;
-            };
-            match kind {
-                LIMIT => target.throttle.woken(),
-                SIZE => target.grow(),
-                _ => {}
-            }
-            self.ready |= 1 << number;
+    /// Handles an event of a target, unless the target has been detached.
+    pub(super) fn event(&mut self, token: u64) {
+        let (kind, number) = (token & !0xff, token as u8);
+        let Some(target) = self.targets.get_mut(&number) else {
+            return;
+        };
+        match kind {
+            LIMIT => target.throttle.woken(),
+            SIZE => target.grow(),
+            _ => {}
         }
-        Ok(())
+        self.ready |= 1 << number;
     }
 
     pub(crate) fn has(&self, number: u8) -> bool {
@@ -162,7 +149,7 @@ impl<R: Request> Bus<R> {
             return Err(AttachError::Unavailable { target: number });
         }
         let tokens = [DONE, LIMIT, SIZE].map(|kind| kind | u64::from(number));
-        target.watch(&self.waiter, tokens)?;
+        target.watch(&self.events.waiter, tokens)?;
         self.targets.insert(number, target);
         self.added |= 1 << number;
         Ok(())

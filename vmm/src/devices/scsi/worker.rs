@@ -1,11 +1,10 @@
-//! The thread of a controller, and the handle through which other threads call it.
+//! The worker of a controller, and the handle that attaches and detaches its disks.
 //!
-//! Only this thread touches the disks: a vCPU's system call filter does not permit that.
+//! Only the worker thread touches the disks: a vCPU's system call filter does not permit that.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Sender, channel};
 
 use vmm_sys_util::eventfd::EventFd;
 
@@ -14,10 +13,11 @@ use super::disk::{Target, TargetConfig};
 use super::request::Request;
 use crate::config::DiskIdentity;
 use crate::devices::common::Controls;
+use crate::devices::common::event_loop::{EventHandler, Events, Next};
+use crate::devices::common::worker_thread::{DeviceWorker, WorkerThread};
 use crate::disk::{self, DiskBackend};
 use crate::metrics::Counter;
 use crate::rate_limit::Clock;
-use crate::seccomp::{self, ThreadKind};
 
 /// The part of a controller that runs on its thread, between the driver and the [`Bus`].
 pub(crate) trait Adapter: Send + 'static {
@@ -25,8 +25,10 @@ pub(crate) trait Adapter: Send + 'static {
 
     fn bus(&mut self) -> &mut Bus<Self::Request>;
 
-    /// How long the thread may wait for an event, or -1 for no limit.
-    fn timeout_ms(&self) -> i32;
+    /// How long the thread may wait for an event, if there is a limit.
+    fn timeout_ms(&self) -> Option<u16> {
+        None
+    }
 
     /// Does all the work that is possible now.
     fn turn(&mut self);
@@ -35,9 +37,32 @@ pub(crate) trait Adapter: Send + 'static {
     fn fail(&self, error: &io::Error);
 }
 
-enum Order<A> {
-    Call(Box<dyn FnOnce(&mut A) + Send>),
-    End,
+impl<A: Adapter> EventHandler for A {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.bus().events
+    }
+
+    fn process(&mut self) -> io::Result<Next> {
+        self.turn();
+        let idle = Next::for_disk(self.bus().work.in_flight());
+        Ok(self.timeout_ms().map_or(idle, Next::WaitMs))
+    }
+
+    fn event(&mut self, token: u64) -> io::Result<()> {
+        self.bus().event(token);
+        Ok(())
+    }
+}
+
+impl<A: Adapter> DeviceWorker for A {
+    /// The bus waits for its requests in flight when it is dropped.
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.fail(&error);
+        }
+    }
 }
 
 /// A disk could not be attached.
@@ -70,7 +95,7 @@ pub struct Attached {
 #[derive(Clone)]
 pub struct Targets(Arc<dyn Attach>);
 
-/// A [`Worker`] of any kind of controller.
+/// A [`WorkerThread`] of any kind of controller.
 trait Attach: Send + Sync {
     fn attach(
         &self,
@@ -112,109 +137,13 @@ impl Targets {
     }
 }
 
-/// Calls an adapter on its thread. Dropping the first handle ends the thread.
-pub(crate) struct Worker<A> {
-    orders: Sender<Order<A>>,
-    bell: Arc<EventFd>,
-    thread: Option<JoinHandle<()>>,
-    /// An adapter without a thread, which a test advances step by step.
-    #[cfg(test)]
-    inline: Option<Arc<std::sync::Mutex<A>>>,
-}
-
-impl<A: Adapter> Worker<A> {
-    /// Starts the thread, and returns once it has restricted its system calls. `bell` is that of
-    /// the adapter's bus.
-    pub(crate) fn spawn(name: &str, mut adapter: A, bell: Arc<EventFd>) -> io::Result<Self> {
-        let (orders, received) = channel();
-        let work = move || {
-            if let Err(error) = serve(&mut adapter, &received) {
-                adapter.fail(&error);
-            }
-        };
-        let builder = std::thread::Builder::new().name(name.to_owned());
-        Ok(Self {
-            orders,
-            bell,
-            thread: Some(seccomp::spawn(ThreadKind::Worker, builder, work)?),
-            #[cfg(test)]
-            inline: None,
-        })
-    }
-
-    #[cfg(test)]
-    pub(crate) fn without_thread(_: &str, adapter: A, bell: Arc<EventFd>) -> io::Result<Self> {
-        Ok(Self {
-            orders: channel().0,
-            bell,
-            thread: None,
-            inline: Some(Arc::new(adapter.into())),
-        })
-    }
-
-    /// Runs an adapter without a thread long enough for a write and its flush.
-    #[cfg(test)]
-    pub(crate) fn step(&self) {
-        self.call(|adapter| {
-            for _ in 0..3 {
-                adapter.bus().poll(0).unwrap();
-                adapter.turn();
-            }
-        });
-    }
-
+impl<A: Adapter> WorkerThread<A> {
     pub(crate) fn targets(&self) -> Targets {
-        Targets(Arc::new(Self {
-            orders: self.orders.clone(),
-            bell: Arc::clone(&self.bell),
-            thread: None,
-            #[cfg(test)]
-            inline: self.inline.clone(),
-        }))
-    }
-
-    /// Runs `work` on the thread and waits for it. Returns `None` if the thread has ended.
-    pub(crate) fn call<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut A) -> R + Send + 'static,
-    ) -> Option<R> {
-        let (answer, answered) = crate::reply::channel();
-        self.post(move |adapter| answer.send(work(adapter)));
-        answered.recv().ok()
-    }
-
-    /// Runs `work` on the thread after all earlier calls, without waiting for it.
-    pub(crate) fn post(&self, work: impl FnOnce(&mut A) + Send + 'static) {
-        #[cfg(test)]
-        if let Some(adapter) = &self.inline {
-            return work(&mut adapter.lock().unwrap());
-        }
-        // If the thread has ended, `work` is dropped with everything that it owns.
-        let _ = self.orders.send(Order::Call(Box::new(work)));
-        self.wake();
+        Targets(Arc::new(self.share()))
     }
 }
 
-impl<A> Worker<A> {
-    pub(crate) fn wake(&self) {
-        // Fails only if the counter is full, which takes 2^64 writes.
-        let _ = self.bell.write(1);
-    }
-}
-
-impl<A> Drop for Worker<A> {
-    fn drop(&mut self) {
-        if let Some(thread) = self.thread.take() {
-            // An error means that the thread has already ended.
-            let _ = self.orders.send(Order::End);
-            self.wake();
-            // A worker that panicked has reported that on standard error.
-            let _ = thread.join();
-        }
-    }
-}
-
-impl<A: Adapter> Attach for Worker<A> {
+impl<A: Adapter> Attach for WorkerThread<A> {
     fn attach(
         &self,
         number: u8,
@@ -237,19 +166,18 @@ impl<A: Adapter> Attach for Worker<A> {
     }
 }
 
-/// Starts a [`Worker`]. Tests choose one without a thread.
-pub(crate) type Start<A> = fn(&str, A, Arc<EventFd>) -> io::Result<Worker<A>>;
+/// Starts a [`WorkerThread`]. Tests choose one without a thread.
+pub(crate) type Start<A> = fn(&str, A, Arc<EventFd>) -> io::Result<WorkerThread<A>>;
 
-fn serve<A: Adapter>(adapter: &mut A, orders: &Receiver<Order<A>>) -> io::Result<()> {
-    loop {
-        let timeout_ms = adapter.timeout_ms();
-        adapter.bus().poll(timeout_ms)?;
-        for order in orders.try_iter() {
-            match order {
-                Order::Call(work) => work(adapter),
-                Order::End => return Ok(()),
+#[cfg(test)]
+impl<A: Adapter> WorkerThread<A> {
+    /// Runs an adapter without a thread long enough for a write and its flush.
+    pub(crate) fn step(&self) {
+        self.call(|adapter| {
+            for _ in 0..3 {
+                crate::devices::common::event_loop::wait(adapter, Next::Continue).unwrap();
+                adapter.turn();
             }
-        }
-        adapter.turn();
+        });
     }
 }

@@ -1,4 +1,4 @@
-//! The event loop that runs on the worker threads of all virtio devices.
+//! Runs the shared [`event_loop`] for each activation of a virtio device.
 //!
 //! ```text
 //!   start ─► subscribe ─► process ─► wait ─► event ─┬─ pause, save or reset ──► quiesce
@@ -17,14 +17,14 @@ use super::chain::BrokenQueue;
 use super::device::{Activation, ActiveQueue};
 use super::queues::Queues;
 use super::worker::{QueueWorker, ServeError, Worker, idle_until};
+use crate::devices::common::event_loop::{self, EventHandler, Events};
+pub(super) use crate::devices::common::event_loop::{Next, WAKE};
 use crate::devices::common::fault::FaultLog;
 use crate::devices::common::polling::Polling;
 use crate::devices::common::wait::{Trigger, Waiter};
 use crate::seccomp::ThreadKind;
 
 const STOP: u64 = u64::MAX;
-/// The token of an event that only causes a call of [`QueueHandler::process`].
-pub(super) const WAKE: u64 = u64::MAX - 1;
 
 /// The device-specific part of a worker thread. An error stops the device until its reset.
 pub(super) trait QueueHandler: Send + 'static {
@@ -58,19 +58,6 @@ pub(super) trait QueueHandler: Send + 'static {
 
     /// Responds to the worker's bell while the device is inactive.
     fn idle_work(&mut self) {}
-}
-
-/// What the event loop does after [`QueueHandler::process`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
-    /// Sleeps until the next event.
-    Wait,
-    /// Polls briefly before it sleeps, if recent events have followed each other closely.
-    Poll,
-    /// Handles the pending events without sleeping, because work is left.
-    Continue,
-    /// Discards the event sources, and calls [`QueueHandler::subscribe`] again.
-    Resubscribe,
 }
 
 /// Starts a worker thread with the seccomp filter of `kind`.
@@ -113,42 +100,69 @@ impl<H: QueueHandler> EventLoop<H> {
     /// Runs the handler until `stop` is signalled.
     fn serve(&mut self, queues: &mut Queues, stop: &EventFd) -> Result<(), ServeError> {
         self.handler.start(queues)?;
-        let mut waiter = self.subscribe(queues, stop)?;
-        let (mut tokens, mut is_stopping) = (Vec::new(), false);
-        while !is_stopping {
-            let next = self.handler.process(queues, &waiter)?;
-            for _ in 0..std::mem::take(&mut queues.oversized) {
-                self.handler.faults().report(&BrokenQueue::TooLong);
-            }
-            match next {
-                Next::Wait => tokens.extend(waiter.wait()?),
-                Next::Poll => {
-                    self.polling.wait(&mut waiter, -1, 0)?;
-                    tokens.extend(waiter.tokens());
-                }
-                Next::Continue => tokens.extend(waiter.look()?),
-                Next::Resubscribe => waiter = self.subscribe(queues, stop)?,
-            }
-            for token in tokens.drain(..) {
-                match token {
-                    STOP => is_stopping = true,
-                    WAKE => {}
-                    _ => self.handler.event(token, queues)?,
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn subscribe(&mut self, queues: &mut Queues, stop: &EventFd) -> io::Result<Waiter> {
-        let waiter = Waiter::new()?;
-        waiter.add(stop, STOP, Trigger::Level)?;
-        self.handler.subscribe(queues, &waiter)?;
-        Ok(waiter)
+        let events = Events {
+            waiter: subscribe(&mut self.handler, queues, stop)?,
+            polling: self.polling.clone(),
+        };
+        let mut active = Active {
+            handler: &mut self.handler,
+            queues,
+            stop,
+            events,
+            is_stopping: false,
+        };
+        event_loop::run(&mut active, |it| it.is_stopping)
     }
 
     fn fail(&self, queues: &Queues, error: &ServeError) {
         self.handler.faults().report(error);
         queues.interrupt.fail(error);
     }
+}
+
+/// A handler during one activation.
+struct Active<'a, H> {
+    handler: &'a mut H,
+    queues: &'a mut Queues,
+    stop: &'a EventFd,
+    events: Events,
+    is_stopping: bool,
+}
+
+impl<H: QueueHandler> EventHandler for Active<'_, H> {
+    type Error = ServeError;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
+    }
+
+    fn process(&mut self) -> Result<Next, ServeError> {
+        let next = self.handler.process(self.queues, &self.events.waiter)?;
+        for _ in 0..std::mem::take(&mut self.queues.oversized) {
+            self.handler.faults().report(&BrokenQueue::TooLong);
+        }
+        if next == Next::Resubscribe {
+            self.events.waiter = subscribe(&mut *self.handler, self.queues, self.stop)?;
+        }
+        Ok(next)
+    }
+
+    fn event(&mut self, token: u64) -> Result<(), ServeError> {
+        match token {
+            STOP => self.is_stopping = true,
+            _ => self.handler.event(token, self.queues)?,
+        }
+        Ok(())
+    }
+}
+
+fn subscribe(
+    handler: &mut impl QueueHandler,
+    queues: &mut Queues,
+    stop: &EventFd,
+) -> io::Result<Waiter> {
+    let waiter = Waiter::new()?;
+    waiter.add(stop, STOP, Trigger::Level)?;
+    handler.subscribe(queues, &waiter)?;
+    Ok(waiter)
 }

@@ -3,7 +3,6 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};
-use std::thread::JoinHandle;
 
 use serde::{Deserialize, Serialize};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
@@ -15,6 +14,7 @@ use super::worker::{Bell, Shared, Worker};
 use crate::devices::common::health::Health;
 use crate::devices::common::net_metrics::NetCounters;
 use crate::devices::common::throttle::LimitSetter;
+use crate::devices::common::worker_thread::WorkerThread;
 use crate::devices::common::{Controls, NetConfig};
 use crate::interrupt::{EventLinks, InterruptError, Interrupts};
 use crate::memory::GuestMemory;
@@ -32,7 +32,6 @@ use crate::pci::msix::Msix;
 use crate::pci::{BarRegion, ConfigEffect, PciFunction};
 use crate::rate_limit::Clock;
 use crate::save::part::{Part, Persist, RestorePartError, SavePartError};
-use crate::seccomp::{self, ThreadKind};
 
 const IDENTITY: Identity = Identity {
     vendor: 0x15ad,
@@ -110,6 +109,8 @@ pub struct Wiring {
 
 /// A VMXNET3 NIC.
 pub struct Vmxnet3 {
+    /// The first field, so that the threads end before the function is dropped.
+    threads: Vec<WorkerThread<Worker>>,
     pci: Function,
     /// One per transmit queue. Linking is slow, so it is left to a doorbell's first use, which
     /// also keeps it out of a migration's downtime.
@@ -117,7 +118,6 @@ pub struct Vmxnet3 {
     slow_doorbells: Counter,
     shared: Arc<Shared>,
     limits: [LimitSetter; 2],
-    threads: Vec<JoinHandle<()>>,
 }
 
 /// What is saved of [`Vmxnet3`].
@@ -139,10 +139,10 @@ impl Vmxnet3 {
     ) -> Result<Self, CreateVmxnet3Error> {
         let clock = Clock::monotonic();
         let (mut nic, workers) = Self::without_threads(config, backends, wiring, &clock)?;
-        for mut worker in workers {
-            let builder = std::thread::Builder::new().name(format!("nic-{}", config.id));
-            let thread = seccomp::spawn(ThreadKind::Worker, builder, move || worker.serve())?;
-            nic.threads.push(thread);
+        let name = format!("nic-{}", config.id);
+        for (worker, bell) in workers.into_iter().zip(&nic.shared.bells) {
+            let bell = Arc::clone(&bell.eventfd);
+            nic.threads.push(WorkerThread::spawn(&name, worker, bell)?);
         }
         Ok(nic)
     }
@@ -181,7 +181,6 @@ impl Vmxnet3 {
             bells: (0..backends.len()).map(bell).collect::<io::Result<_>>()?,
             has_moved: AtomicBool::new(false),
             are_offloads_stale: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
         });
         let doorbell = |(offset, bell): (u64, &Bell)| {
             let bells = vec![(offset, Arc::clone(&bell.eventfd))];
@@ -193,7 +192,7 @@ impl Vmxnet3 {
         let [receive, transmit] = shared.counters.throttles(rates, clock.clone())?;
         let worker = |queue| {
             let (shared, limits) = (Arc::clone(&shared), [receive.share()?, transmit.share()?]);
-            Ok(Worker::new(shared, queue, clock.clone(), limits))
+            Worker::new(shared, queue, clock.clone(), limits)
         };
         let workers = backends.into_iter().enumerate().map(worker);
         let workers = workers.collect::<io::Result<_>>()?;
@@ -421,16 +420,5 @@ impl Persist for Vmxnet3 {
         }
         // The workers also find the frames whose doorbells rang in another process.
         shared.wake_all();
-    }
-}
-
-impl Drop for Vmxnet3 {
-    fn drop(&mut self) {
-        self.shared.is_over.store(true, Ordering::SeqCst);
-        self.shared.wake_all();
-        for thread in self.threads.drain(..) {
-            // A worker that panicked has said so on standard error.
-            let _ = thread.join();
-        }
     }
 }

@@ -11,11 +11,12 @@ use super::interrupts::InterruptMasks;
 use super::receive::{Frame, Receiver, Undelivered};
 use super::ring::{Fault, Queue, Statistics};
 use super::transmit::Transmitter;
+use crate::devices::common::event_loop::{EventHandler, Events, Next};
 use crate::devices::common::net_metrics::NetCounters;
 use crate::devices::common::throttle::Throttle;
-use crate::devices::common::wait::{Trigger, Waiter};
+use crate::devices::common::worker_thread::DeviceWorker;
 use crate::memory::GuestMemory;
-use crate::net::{self, Arrivals, FRAME_MAX, NetBackend, Offloads, frame};
+use crate::net::{self, FRAME_MAX, NetBackend, Offloads, frame};
 use crate::rate_limit::Clock;
 
 /// Frames per queue before an interrupt, and before a command gets the adapter.
@@ -23,9 +24,8 @@ const BATCH: usize = 32;
 /// How long a frame waits for receive buffers. It holds up the frames for other queues meanwhile.
 pub(super) const BUFFER_WAIT_NS: u64 = 100_000_000;
 /// How often it looks for them. Drivers do not have to announce new buffers.
-const BUFFER_POLL_MS: i32 = 1;
+const BUFFER_POLL_MS: u16 = 1;
 
-const BELL: u64 = 0;
 const FRAME: u64 = 1;
 const RECEIVE_LIMIT: u64 = 2;
 const TRANSMIT_LIMIT: u64 = 3;
@@ -41,7 +41,6 @@ pub(super) struct Shared {
     pub(super) has_moved: AtomicBool,
     /// Another process may have changed the tap's offloads.
     pub(super) are_offloads_stale: AtomicBool,
-    pub(super) is_over: AtomicBool,
 }
 
 /// Wakes one worker.
@@ -88,6 +87,7 @@ struct Held {
 
 pub(super) struct Worker {
     shared: Arc<Shared>,
+    events: Events,
     index: usize,
     backend: Arc<dyn NetBackend>,
     clock: Clock,
@@ -102,15 +102,58 @@ pub(super) struct Worker {
     pub(super) limits: [Throttle; 2],
 }
 
+impl EventHandler for Worker {
+    type Error = io::Error;
+
+    fn events(&mut self) -> &mut Events {
+        &mut self.events
+    }
+
+    fn process(&mut self) -> io::Result<Next> {
+        let has_more = self.step();
+        let needs_buffers = &self.shared.bells[self.index].needs_buffers;
+        Ok(match has_more {
+            true => Next::Continue,
+            false if needs_buffers.load(Ordering::Relaxed) => Next::WaitMs(BUFFER_POLL_MS),
+            false => Next::Wait,
+        })
+    }
+
+    fn event(&mut self, token: u64) -> io::Result<()> {
+        match token {
+            RECEIVE_LIMIT => self.limits[0].woken(),
+            TRANSMIT_LIMIT => self.limits[1].woken(),
+            _ => self.may_receive = true,
+        }
+        Ok(())
+    }
+}
+
+impl DeviceWorker for Worker {
+    fn start(&mut self) -> io::Result<()> {
+        let waiter = &self.events.waiter;
+        waiter.add_frames(&*self.backend, FRAME)?;
+        self.limits[0].watch(waiter, RECEIVE_LIMIT)?;
+        self.limits[1].watch(waiter, TRANSMIT_LIMIT)
+    }
+
+    fn exit(&mut self, result: io::Result<()>) {
+        if let Err(error) = result {
+            self.shared.counters.faults.report_exit(&error);
+        }
+    }
+}
+
 impl Worker {
     pub(super) fn new(
         shared: Arc<Shared>,
         (index, backend): (usize, Arc<dyn NetBackend>),
         clock: Clock,
         limits: [Throttle; 2],
-    ) -> Self {
-        Self {
+    ) -> io::Result<Self> {
+        Ok(Self {
             shared,
+            events: Events::new()?,
             index,
             backend,
             clock,
@@ -120,43 +163,7 @@ impl Worker {
             offloads: None,
             may_receive: true,
             limits,
-        }
-    }
-
-    /// Runs until the NIC is dropped.
-    pub(super) fn serve(&mut self) {
-        if let Err(error) = self.try_serve() {
-            self.shared.counters.faults.report_exit(&error);
-        }
-    }
-
-    fn try_serve(&mut self) -> io::Result<()> {
-        let shared = Arc::clone(&self.shared);
-        let bell = &shared.bells[self.index];
-        let mut waiter = Waiter::new()?;
-        waiter.add(&*bell.eventfd, BELL, Trigger::Edge)?;
-        waiter.add(&Arrivals(&*self.backend), FRAME, Trigger::Edge)?;
-        if let Some(backlog) = self.backend.backlog() {
-            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
-        }
-        self.limits[0].watch(&waiter, RECEIVE_LIMIT)?;
-        self.limits[1].watch(&waiter, TRANSMIT_LIMIT)?;
-        while !shared.is_over.load(Ordering::SeqCst) {
-            let timeout_ms = match self.step() {
-                true => 0,
-                false if bell.needs_buffers.load(Ordering::Relaxed) => BUFFER_POLL_MS,
-                false => -1,
-            };
-            for token in waiter.wait_for(timeout_ms)? {
-                match token {
-                    FRAME => self.may_receive = true,
-                    RECEIVE_LIMIT => self.limits[0].woken(),
-                    TRANSMIT_LIMIT => self.limits[1].woken(),
-                    _ => {}
-                }
-            }
-        }
-        Ok(())
+        })
     }
 
     /// Handles one batch per queue. Returns whether more work may be ready.

@@ -158,7 +158,7 @@ impl DiskWorker {
         self.queue.in_flight |= 1 << tag;
         let Transfer { op, buffers, .. } = &self.queue.slots[tag].transfer;
         // SAFETY: the buffers are guest memory, which `self.shared` keeps mapped. The slot is not
-        // changed while its bit in `in_flight` is set, `slots` never grows again, and `serve`
+        // changed while its bit in `in_flight` is set, `slots` never grows again, and `exit`
         // empties the queue before the worker is dropped.
         if unsafe { self.backend.submit(tag as u64, *op, buffers) }.is_err() {
             self.counters.errors.count();

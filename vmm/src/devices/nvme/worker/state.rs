@@ -1,29 +1,17 @@
-//! A controller as it is saved: what its worker knows. The worker is asked for it, and stands until it is told to go on.
+//! Saves, restores and resumes a controller, on its worker thread.
 
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender, channel};
 
 use serde::{Deserialize, Serialize};
 
 use super::{EVENT_REQUESTS_MAX, NvmeWorker, QUEUES};
 use crate::devices::nvme::features::Features;
 use crate::devices::nvme::queue::{Completions, Submissions};
-use crate::devices::nvme::registers::{IO_QUEUES_MAX, Registers};
+use crate::devices::nvme::registers::IO_QUEUES_MAX;
 use crate::disk;
-use crate::reply;
 use crate::save::part::{RestorePartError, SavePartError};
 
-/// What a worker is asked while the machine is saved.
-enum Ask {
-    Save(reply::Sender<Result<WorkerState, SavePartError>>),
-    Restore(
-        Box<WorkerState>,
-        reply::Sender<Result<(), RestorePartError>>,
-    ),
-    Resume,
-}
-
-/// What is saved of a worker and its registers.
+/// The saved state of a worker and its registers. No command is in flight.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::devices::nvme) struct WorkerState {
@@ -39,90 +27,31 @@ pub(in crate::devices::nvme) struct WorkerState {
     doorbell_buffer: Option<(u64, u64)>,
     event_requests: Vec<u16>,
     changed: bool,
-    told: bool,
+    #[serde(rename = "told")]
+    is_change_reported: bool,
     enabled: bool,
     #[serde(default, skip_serializing_if = "crate::config::is_default")]
     interrupt_mask: u32,
 }
 
-/// The controller's way to its worker.
-pub(in crate::devices::nvme) struct Asker(Sender<Ask>);
-
-/// The worker's end of it.
-pub(in crate::devices::nvme) struct Asked(Receiver<Ask>);
-
-/// Both ends.
-pub(in crate::devices::nvme) fn asking() -> (Asker, Asked) {
-    let (asker, asked) = channel();
-    (Asker(asker), Asked(asked))
-}
-
-impl Asker {
-    /// The worker ends what is in flight, makes it durable, stands and says what it knows.
-    pub(in crate::devices::nvme) fn save(
-        &self,
-        registers: &Registers,
-    ) -> Result<WorkerState, SavePartError> {
-        let (answer, answered) = reply::channel();
-        let gone = SavePartError::Busy("the device's worker thread has exited");
-        if self.0.send(Ask::Save(answer)).is_err() {
-            return Err(gone);
-        }
-        registers.wake();
-        answered.recv().unwrap_or(Err(gone))
-    }
-
-    /// The worker takes over what another one said, and stands.
-    pub(in crate::devices::nvme) fn restore(
-        &self,
-        state: WorkerState,
-        registers: &Registers,
-    ) -> Result<(), RestorePartError> {
-        let (answer, answered) = reply::channel();
-        let gone = RestorePartError::Sense("the device's worker thread has exited");
-        if self.0.send(Ask::Restore(Box::new(state), answer)).is_err() {
-            return Err(gone);
-        }
-        registers.wake();
-        answered.recv().unwrap_or(Err(gone))
-    }
-
-    /// The worker goes on.
-    pub(in crate::devices::nvme) fn resume(&self, registers: &Registers) {
-        // One that is gone has told so by the controller's status.
-        let _ = self.0.send(Ask::Resume);
-        registers.wake();
-    }
-}
-
-/// What can be written while the controller is off, then what switches it on.
+/// AQA, ASQ and ACQ, which are writable only while the controller is disabled, and then CC.
 const REGISTERS: [u64; 6] = [0x24, 0x28, 0x2c, 0x30, 0x34, 0x14];
 
 impl NvmeWorker {
-    /// Does what it is asked. While the machine is saved nothing else is done. True when it goes on.
-    pub(super) fn serve_asked(&mut self) -> bool {
-        let mut goes_on = false;
-        while let Ok(ask) = self.asked.0.try_recv() {
-            match ask {
-                // Who asks waits.
-                Ask::Save(answer) => answer.send(self.save()),
-                Ask::Restore(state, answer) => answer.send(self.restore(*state)),
-                Ask::Resume => {
-                    self.stands = false;
-                    for queue in self.completions.iter_mut().flatten() {
-                        queue.interrupt_again();
-                    }
-                    self.interrupt();
-                    goes_on = true;
-                }
-            }
+    /// Continues after a save or restore, in the overlay of a snapshot if there is one.
+    pub(in crate::devices::nvme) fn resume(&mut self) {
+        self.is_paused = false;
+        for queue in self.completions.iter_mut().flatten() {
+            queue.interrupt_again();
         }
-        goes_on
+        self.interrupt();
+        self.has_new_backend |= self.size.serve_cover(&mut self.backend);
     }
 
-    fn save(&mut self) -> Result<WorkerState, SavePartError> {
-        self.stands = true;
-        // What the driver has switched on or off takes effect first.
+    /// Completes the commands in flight, flushes the disk and pauses.
+    pub(in crate::devices::nvme) fn save(&mut self) -> Result<WorkerState, SavePartError> {
+        self.is_paused = true;
+        // A pending enable, reset or shutdown takes effect first.
         self.step();
         self.drain();
         disk::flush(self.backend.as_mut()).map_err(SavePartError::Flush)?;
@@ -142,14 +71,18 @@ impl NvmeWorker {
             doorbell_buffer: self.doorbell_buffer,
             event_requests: self.event_requests.clone(),
             changed: self.changed,
-            told: self.told,
+            is_change_reported: self.is_change_reported,
             enabled: self.enabled,
             interrupt_mask: registers.pin.mask(),
         })
     }
 
-    fn restore(&mut self, state: WorkerState) -> Result<(), RestorePartError> {
-        self.stands = true;
+    /// Takes over a saved state and pauses.
+    pub(in crate::devices::nvme) fn restore(
+        &mut self,
+        state: WorkerState,
+    ) -> Result<(), RestorePartError> {
+        self.is_paused = true;
         let wrong = || RestorePartError::Sense("invalid queue state");
         let submissions = (0..).zip(&state.submissions);
         let completions = (0..).zip(&state.completions);
@@ -185,7 +118,8 @@ impl NvmeWorker {
         self.features = state.features;
         self.doorbell_buffer = state.doorbell_buffer;
         self.event_requests = state.event_requests;
-        (self.changed, self.told) = (state.changed, state.told);
+        self.changed = state.changed;
+        self.is_change_reported = state.is_change_reported;
         self.enabled = state.enabled;
         self.epoch = self.registers.epoch();
         Ok(())

@@ -18,7 +18,6 @@ use super::team::Member;
 use crate::devices::common::disk_limits::Limits;
 use crate::devices::common::disk_metrics::BlockCounters;
 use crate::devices::common::fault::FaultLog;
-use crate::devices::common::polling::POLLED_DEPTH_MAX;
 use crate::devices::common::resize::Size;
 use crate::devices::common::segments::Segment;
 use crate::devices::common::throttle::Throttle;
@@ -140,10 +139,7 @@ impl<P: Protocol> QueueHandler for BlockWorker<P> {
 
     fn process(&mut self, queues: &mut Queues, _: &Waiter) -> Result<Next, ServeError> {
         self.turn(&mut queues.active, &queues.mem, &queues.interrupt)?;
-        Ok(match self.in_flight() {
-            ..=POLLED_DEPTH_MAX => Next::Poll,
-            _ => Next::Wait,
-        })
+        Ok(Next::for_disk(self.in_flight()))
     }
 
     fn event(&mut self, token: u64, queues: &mut Queues) -> Result<(), ServeError> {

@@ -23,10 +23,10 @@ use crate::devices::virtio::device::ActiveQueue;
 use crate::devices::virtio::event_loop::{Next, QueueHandler};
 use crate::devices::virtio::queues::Queues;
 use crate::devices::virtio::worker::ServeError;
+use crate::net::NetBackend;
 use crate::net::backlog::Backlog;
 use crate::net::link::Link;
 use crate::net::vhost::Vhost;
-use crate::net::{Arrivals, NetBackend};
 
 /// The most frames that are discarded for a new driver: twice a tap's default queue length.
 const STALE_MAX: usize = 2000;
@@ -113,10 +113,7 @@ impl QueueHandler for NetWorker {
             waiter.add(vhost.fault(), VHOST_FAULT, Trigger::Level)?;
             return queues.watch(waiter, 2);
         }
-        waiter.add(&Arrivals(&*self.backend), FRAME, Trigger::Edge)?;
-        if let Some(backlog) = self.backend.backlog() {
-            waiter.add(backlog.event(), FRAME, Trigger::Edge)?;
-        }
+        waiter.add_frames(&*self.backend, FRAME)?;
         queues.watch(waiter, 0)
     }
 
