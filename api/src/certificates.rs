@@ -59,10 +59,13 @@ pub struct SiteCertificateSet {
 
 /// The text that stands for a certificate or key file in a request: the file's text, or a binary
 /// file in Base64.
-pub fn file_text(bytes: &[u8]) -> String {
+///
+/// # Errors
+/// The file is neither.
+pub fn file_text(bytes: &[u8]) -> Result<String, crate::text::NotText> {
     match bytes {
         // An ASN.1 sequence with a long length, or a short one that starts with a version.
-        [0x30, 0x80..=0x84, ..] | [0x30, _, 0x02, 0x01, ..] => STANDARD.encode(bytes),
-        _ => crate::text::decode_lossy(bytes),
+        [0x30, 0x80..=0x84, ..] | [0x30, _, 0x02, 0x01, ..] => Ok(STANDARD.encode(bytes)),
+        _ => crate::text::decode(bytes),
     }
 }

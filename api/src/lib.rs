@@ -12,9 +12,11 @@ pub mod ids;
 pub mod names;
 pub mod units;
 
+pub mod signatures;
 pub mod spelling;
 pub mod ssh_keys;
 pub mod text;
+pub mod xml;
 
 pub mod access;
 pub mod affinity;

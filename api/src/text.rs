@@ -2,58 +2,28 @@
 //!
 //! `lqx` and the hosts read every such file through this module. The dashboard has the same rules.
 
+use encoding_rs::UTF_8;
+
 const MARK: char = '\u{feff}';
 
 /// The bytes are in a legacy code page, which a file does not name, or are not text at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the data is not UTF-8 or UTF-16 text; save it as UTF-8, without compression")]
+#[error(
+    "the data is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8, without compression"
+)]
 pub struct NotText;
 
-/// Decodes UTF-8 or UTF-16. The result has no leading byte order mark, and its lines end in `\n`.
+/// Decodes UTF-8, or the encoding that a byte order mark names. The result has no leading mark,
+/// and its lines end in `\n`.
 ///
 /// # Errors
-/// The bytes are not valid in either encoding.
+/// The bytes are not valid in that encoding, or contain NUL.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
-    let text = match utf16_units(bytes) {
-        Some(units) => String::from_utf16(&units).ok(),
-        None => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    let text = text.filter(|text| !text.contains('\0')).ok_or(NotText)?;
-    Ok(normalize(&text))
-}
-
-/// Like [`decode`], but invalid bytes become U+FFFD. For formats in which only comments can have
-/// other characters than ASCII, or whose parser refuses U+FFFD elsewhere.
-pub fn decode_lossy(bytes: &[u8]) -> String {
-    match utf16_units(bytes) {
-        Some(units) => normalize(&String::from_utf16_lossy(&units)),
-        None => normalize(&String::from_utf8_lossy(bytes)),
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    match is_malformed || text.contains('\0') {
+        true => Err(NotText),
+        false => Ok(normalize(&text)),
     }
-}
-
-/// Whether text that starts with these bytes is UTF-16. Without a byte order mark, the first
-/// character must be ASCII or Latin-1.
-pub fn is_utf16(bytes: &[u8]) -> bool {
-    utf16_unit(bytes).is_some()
-}
-
-fn utf16_unit(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match bytes {
-        [0xff, 0xfe, ..] | [_, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, _, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    }
-}
-
-fn utf16_units(bytes: &[u8]) -> Option<Vec<u16>> {
-    const UNPAIRED_SURROGATE: u16 = 0xd800;
-    let unit = utf16_unit(bytes)?;
-    let pairs = bytes.chunks(2).map(<[u8; 2]>::try_from);
-    Some(
-        pairs
-            .map(|pair| pair.map_or(UNPAIRED_SURROGATE, unit))
-            .collect(),
-    )
 }
 
 fn normalize(text: &str) -> String {
@@ -72,7 +42,7 @@ mod tests {
 
     #[test]
     fn every_encoding_and_line_ending_gives_the_same_text() {
-        for mark in ["", "\u{feff}", "\u{feff}\u{feff}"] {
+        for mark in ["\u{feff}", "\u{feff}\u{feff}"] {
             for (newline, end) in [("\n", ""), ("\r", ""), ("\r\r\n", ""), ("\r\n", "\x1a")] {
                 let text = format!("{mark}#ü{newline}𝄞{newline}{end}");
                 let utf16 =
@@ -83,7 +53,6 @@ mod tests {
                     text.clone().into_bytes(),
                 ] {
                     assert_eq!(decode(&bytes).unwrap(), "#ü\n𝄞\n");
-                    assert_eq!(decode_lossy(&bytes), "#ü\n𝄞\n");
                 }
             }
         }
@@ -98,10 +67,10 @@ mod tests {
             b"\x1f\x8b\x08",
             b"\xff\xfe#",
             b"\xff\xfe\0\xd8",
+            b"#\0",
             utf32,
         ] {
             assert_eq!(decode(bytes), Err(NotText));
         }
-        assert_eq!(decode_lossy(b"#\xfc"), "#\u{fffd}");
     }
 }

@@ -7,14 +7,13 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use api::ApiError;
-use api::text::{NotText, decode, decode_lossy, is_utf16};
+use api::text::{NotText, decode};
 use api::users::Secret;
 
 use crate::failure::Failure;
 
 /// More than any valid file has, even in UTF-16.
 const FILE_LEN_MAX: u64 = 1 << 20;
-const UTF8_MARK: &str = "\u{feff}";
 
 /// The unread lines of standard input, if that is UTF-16.
 static UTF16_LINES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
@@ -48,7 +47,7 @@ pub(crate) fn read_secret(file: &Path) -> Result<Secret, Failure> {
 
 /// Checks the file here, so that a private key never leaves this machine.
 pub(crate) fn read_ssh_keys(file: &Path) -> Result<Vec<String>, Failure> {
-    api::ssh_keys::read(&decode_lossy(&read_bytes(file)?)).map_err(|error| {
+    api::ssh_keys::read(&read_file(file)?).map_err(|error| {
         let (file, ApiError { message, hint, .. }) = (file.display(), error);
         Failure::Usage(format!(
             "`{file}` is not a file of OpenSSH public keys: {message}; {hint}"
@@ -58,7 +57,8 @@ pub(crate) fn read_ssh_keys(file: &Path) -> Result<Vec<String>, Failure> {
 
 /// Reads certificates or a key as the API takes them: PEM text, or a binary file in Base64.
 pub(crate) fn read_pem(file: &Path) -> Result<String, Failure> {
-    match api::certificates::file_text(&read_bytes(file)?) {
+    let text = api::certificates::file_text(&read_bytes(file)?);
+    match text.map_err(|error| unusable(file, error))? {
         text if text.trim().is_empty() => Err(unusable(file, "the file is empty")),
         text => Ok(text),
     }
@@ -87,9 +87,6 @@ fn read_limited(file: &Path, input: impl Read) -> Result<Vec<u8>, Failure> {
 }
 
 /// Reads a line of standard input without its line ending.
-///
-/// A UTF-8 byte order mark is left for the host to remove. Hosts before 0.3.0 made it part of a
-/// password, and accept that password only with the mark.
 pub(crate) fn read_line() -> io::Result<String> {
     let mut pending = UTF16_LINES.lock().unwrap_or_else(PoisonError::into_inner);
     next_line(&mut io::stdin().lock(), &mut pending)
@@ -102,14 +99,11 @@ fn next_line(input: &mut impl BufRead, pending: &mut VecDeque<String>) -> io::Re
     let mut bytes = Vec::new();
     input.read_until(b'\n', &mut bytes)?;
     // In UTF-16, the byte of a line feed can also be half of another character.
-    if is_utf16(&bytes) {
+    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
         Read::read_to_end(input, &mut bytes)?;
     }
-    let marks = bytes
-        .chunks(UTF8_MARK.len())
-        .take_while(|it| *it == UTF8_MARK.as_bytes());
     let not_text = |error: NotText| io::Error::new(io::ErrorKind::InvalidData, error);
-    let text = UTF8_MARK.repeat(marks.count()) + &decode(&bytes).map_err(not_text)?;
+    let text = decode(&bytes).map_err(not_text)?;
     pending.extend(text.lines().map(str::to_owned));
     Ok(pending.pop_front().unwrap_or_default())
 }
@@ -117,25 +111,6 @@ fn next_line(input: &mut impl BufRead, pending: &mut VecDeque<String>) -> io::Re
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn utf8_and_utf16_are_decoded_and_nothing_else() {
-        for bytes in [
-            &b"#\xc3\xbc"[..],
-            b"\xff\xfe#\0\xfc\0",
-            b"\xfe\xff\0#\0\xfc",
-        ] {
-            assert_eq!(decode(bytes).unwrap(), "#ü");
-        }
-        for bytes in [
-            &b"#\xfc"[..],
-            b"\x1f\x8b\x08",
-            b"\xff\xfe#",
-            b"\xff\xfe\0\xd8",
-        ] {
-            assert_eq!(decode(bytes), Err(NotText));
-        }
-    }
 
     #[test]
     fn a_secret_is_the_only_line_of_its_file() {
@@ -158,14 +133,14 @@ mod tests {
         // U+010A contains the byte of a line feed.
         let text = "\u{feff}old\u{10a}\r\nnew\r\n";
         let utf16 = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(unit));
-        for (bytes, first) in [
-            (text.as_bytes().to_vec(), "\u{feff}old\u{10a}"),
-            (utf16(u16::to_le_bytes), "old\u{10a}"),
-            (utf16(u16::to_be_bytes), "old\u{10a}"),
+        for bytes in [
+            text.as_bytes().to_vec(),
+            utf16(u16::to_le_bytes),
+            utf16(u16::to_be_bytes),
         ] {
             let (mut input, mut pending) = (&bytes[..], VecDeque::new());
             let lines = [(); 3].map(|()| next_line(&mut input, &mut pending).unwrap());
-            assert_eq!(lines, [first, "new", ""]);
+            assert_eq!(lines, ["old\u{10a}", "new", ""]);
         }
         let error = next_line(&mut &b"gr\xfcn\n"[..], &mut VecDeque::new()).unwrap_err();
         assert!(error.to_string().contains("save it as UTF-8"));

@@ -1,65 +1,79 @@
 //! Text and file names in exported VMs. Clients use these to find the files beside a descriptor,
 //! and hosts to find the same files in an archive.
 
-use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use percent_encoding::percent_decode_str;
 use unicode_normalization::UnicodeNormalization;
 
 /// Largest OVF descriptor, VMDK descriptor or manifest, in bytes.
 pub const DESCRIPTOR_BYTES_MAX: u64 = 4 << 20;
 
-/// The text declares an encoding that cannot be decoded.
+/// Why a descriptor or manifest cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the text encoding `{0}` is not supported; convert the file to UTF-8")]
-pub struct UnknownEncoding(pub String);
+pub enum DecodeError {
+    /// It declares this encoding.
+    #[error("the text encoding `{0}` is not supported; convert the file to UTF-8")]
+    UnknownEncoding(String),
+    /// Its bytes do not match this encoding.
+    #[error("the text is not valid {0}; convert the file to UTF-8, or declare its encoding")]
+    Malformed(&'static str),
+}
 
-/// Decodes UTF-8, UTF-16, the encoding that the text declares or else Windows-1252, and removes a
-/// byte order mark and NUL padding.
+/// Decodes the encoding that a byte order mark names, or else the declared one, or else UTF-8.
+/// Removes the mark and NUL padding.
 ///
 /// # Errors
-/// The text is not Unicode, and declares an unknown encoding.
-pub fn decode_text(bytes: &[u8]) -> Result<String, UnknownEncoding> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        String::from_utf16_lossy(&units.collect::<Vec<_>>())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(u16::from_be_bytes),
-        _ if str::from_utf8(bytes).is_ok() => decode_name(bytes),
-        _ => {
-            let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-            let western = decode_name(bytes);
-            // Windows editors save in the ANSI code page and leave a Unicode declaration in place.
-            match declared_encoding(&western).transpose()? {
-                Some(encoding) if encoding.output_encoding() != UTF_8 => {
-                    encoding.decode_without_bom_handling(bytes).0.into_owned()
-                }
-                _ => western,
-            }
-        }
-    };
+/// The encoding is unknown, or the bytes do not match it.
+pub fn decode_text(bytes: &[u8]) -> Result<String, DecodeError> {
+    let (text, encoding, is_malformed) = declared_encoding(bytes)?.decode(bytes);
+    match is_malformed {
+        true => Err(DecodeError::Malformed(encoding.name())),
+        false => Ok(unpadded(&text)),
+    }
+}
+
+/// Like [`decode_text`], for an image that is already stored. Releases up to 0.6.0 accepted
+/// undeclared Windows-1252.
+pub fn decode_stored(bytes: &[u8]) -> String {
+    decode_text(bytes).unwrap_or_else(|_| unpadded(&decode_name(bytes)))
+}
+
+fn unpadded(text: &str) -> String {
     let is_padding = |c: char| matches!(c, '\u{feff}' | '\0' | '\x1a') || c.is_whitespace();
-    Ok(text.trim_matches(is_padding).to_owned())
+    text.trim_matches(is_padding).to_owned()
 }
 
 /// The encoding in the `.encoding` of a `.vmx` file, or in `encoding="…"` near the start of an XML
 /// document or VMDK descriptor.
-fn declared_encoding(text: &str) -> Option<Result<&'static Encoding, UnknownEncoding>> {
-    let near_start = text.find("encoding").filter(|at| *at < 128);
-    let at = text.find("\n.encoding").or(near_start)?;
-    let name = text[at..].split(['"', '\'']).nth(1)?;
+fn declared_encoding(bytes: &[u8]) -> Result<&'static Encoding, DecodeError> {
+    const KEY: &str = "encoding";
+    let text = match bytes {
+        // XML 1.0, appendix F.
+        [b'<', 0, ..] => return Ok(UTF_16LE),
+        [0, b'<', ..] => return Ok(UTF_16BE),
+        _ => String::from_utf8_lossy(bytes),
+    };
+    let name = text.match_indices(KEY).find_map(|(at, _)| {
+        let is_declaration = at < 128 || text[..at].ends_with("\n.");
+        let value = text[at + KEY.len()..].trim_start().strip_prefix('=')?;
+        let quoted = value.trim_start().strip_prefix(['"', '\''])?;
+        quoted.split(['"', '\'']).next().filter(|_| is_declaration)
+    });
     // VMware uses ICU's names, such as `windows-949-2000`.
-    let label = match name.trim_end_matches("-2000") {
+    let label = match name.unwrap_or(UTF_8.name()).trim_end_matches("-2000") {
         "windows-932" => "shift_jis",
         "windows-936" => "gbk",
         "windows-950" => "big5",
         label => label,
     };
+    // A declaration of UTF-16 that is readable as ASCII means UTF-8, as in HTML.
     let encoding = Encoding::for_label_no_replacement(label.as_bytes());
-    Some(encoding.ok_or_else(|| UnknownEncoding(name.chars().take(32).collect())))
+    (encoding.map(Encoding::output_encoding))
+        .ok_or_else(|| DecodeError::UnknownEncoding(label.chars().take(32).collect()))
 }
 
-/// Decodes a file name as UTF-8, or else as Windows-1252.
+/// Decodes a file name as UTF-8, or else as Windows-1252. Archives declare no encoding, and stored
+/// images depend on this one.
 pub fn decode_name(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -78,21 +92,7 @@ pub fn normalize_path(path: &str) -> String {
 /// The normalized paths that a reference can mean. An OVF `href` is a URL (DSP0243 §7.1), but many
 /// tools write the file name without percent-encoding.
 pub fn referenced_paths(reference: &str) -> [String; 2] {
-    let mut decoded = Vec::new();
-    let mut rest = reference.as_bytes();
-    while let [byte, tail @ ..] = rest {
-        let digit = |at: usize| char::from(*tail.get(at)?).to_digit(16);
-        rest = match (byte, digit(0), digit(1)) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push((high * 16 + low) as u8);
-                &tail[2..]
-            }
-            _ => {
-                decoded.push(*byte);
-                tail
-            }
-        };
-    }
+    let decoded = Vec::from_iter(percent_decode_str(reference));
     [reference, &decode_name(&decoded)].map(normalize_path)
 }
 
@@ -113,10 +113,16 @@ mod tests {
             utf16(&marked, u16::to_le_bytes),
             utf16(&marked, u16::to_be_bytes),
             utf16(text, u16::to_le_bytes),
-            b"<a>B\xfcro \x80</a>".to_vec(),
         ] {
             assert_eq!(decode_text(&bytes).as_deref(), Ok(text));
         }
+    }
+
+    #[test]
+    fn an_undeclared_code_page_is_read_only_from_a_stored_image() {
+        let bytes = b"<a>B\xfcro \x80</a>";
+        assert_eq!(decode_text(bytes), Err(DecodeError::Malformed("UTF-8")));
+        assert_eq!(decode_stored(bytes), "<a>Büro €</a>");
     }
 
     #[test]
@@ -131,14 +137,15 @@ mod tests {
             ("Shift_JIS", b"\x83\x7c", "ポ"),
             ("windows-1251", b"\xe4\xe8\xf1\xea", "диск"),
             ("windows-949-2000", b"\xb0\xa1", "가"),
-            ("UTF-8", b"B\xfcro", "Büro"),
+            ("windows-1252", b"B\xfcro", "Büro"),
+            ("UTF-16", b"B\xc3\xbcro", "Büro"),
         ] {
             let decoded = decode(name, bytes).unwrap();
             assert_eq!(decoded.split('"').nth(1), Some(text), "{name}");
         }
         assert_eq!(
             decode("IBM037", b"\xff"),
-            Err(UnknownEncoding("IBM037".into()))
+            Err(DecodeError::UnknownEncoding("IBM037".into()))
         );
     }
 

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::files::{DESCRIPTOR_BYTES_MAX, decode_name, decode_text};
+use super::files::{DESCRIPTOR_BYTES_MAX, decode_name, decode_stored, decode_text};
 
 /// How much of a sparse disk is searched for its embedded descriptor.
 const EMBEDDED_BYTES_MAX: u64 = 64 << 10;
@@ -198,7 +198,7 @@ impl References {
             let files = Vec::new();
             return Ok(Self { files, parent });
         }
-        let start = decode_text(&bytes[..bytes.len().min(64)]).unwrap_or_default();
+        let start = decode_stored(&bytes[..bytes.len().min(64)]);
         let start = start.to_ascii_lowercase();
         let is_vmx = has_extension(name, "vmx");
         if !is_vmx && !start.starts_with("# disk descriptorfile") && !start.starts_with("version=")

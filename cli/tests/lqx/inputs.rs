@@ -68,7 +68,7 @@ fn gateways_go_to_the_address_that_they_fit() {
 #[test]
 fn keys_are_split_and_unusable_user_data_changes_nothing() {
     let lab = Lab::start(1);
-    let utf16 = format!("  - {KEY} ann{KEY} bo\r\n");
+    let utf16 = format!("\u{feff}  - {KEY} ann{KEY} bo\r\n");
     let utf16 = Vec::from_iter(utf16.encode_utf16().flat_map(u16::to_le_bytes));
     fs::write(lab.file("keys"), utf16).unwrap();
     fs::write(lab.file("good"), "#cloud-config\rpackages:\r  - nginx\r").unwrap();

@@ -30,7 +30,7 @@ export function TextFileField({
       onChange(text);
       setProblem(undefined);
     } catch {
-      setProblem("The file could not be read as UTF-8 or UTF-16 text.");
+      setProblem("The file could not be read as text. Save it as UTF-8.");
     }
   }
 

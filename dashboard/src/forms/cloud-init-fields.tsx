@@ -5,7 +5,6 @@ import { TextFileField } from "~/components/file-fields";
 import { FieldRow } from "~/ui/Field";
 import { ListField, TextArea, TextField } from "~/ui/text-fields";
 import type { FormState } from "~/ui/use-form";
-import { decodeText } from "~/upload/text-file";
 import { AddressFields, interfaceRequest } from "./address-fields";
 
 export interface CloudInitDraft {
@@ -62,11 +61,7 @@ export function CloudInitFields({ form, userDataHint, addressHint }: CloudInitFi
         optional
         {...bind("sshKeys")}
       />
-      <TextFileField
-        label="Load SSH keys from a file"
-        decode={(bytes) => decodeText(bytes, true)}
-        {...bind("sshKeys")}
-      />
+      <TextFileField label="Load SSH keys from a file" {...bind("sshKeys")} />
       <TextArea
         label="User data"
         placeholder="#cloud-config"

@@ -9,7 +9,6 @@ import { closeDialog, Dialog } from "~/ui/Dialog";
 import { CheckboxGroup } from "~/ui/choice-fields";
 import { NewPasswordField, TextArea, TextField } from "~/ui/text-fields";
 import { useForm } from "~/ui/use-form";
-import { decodeText } from "~/upload/text-file";
 import { privateKeyWarning } from "./cloud-init-fields";
 
 export function GuestPasswordForm({ vm }: { vm: Vm }) {
@@ -58,11 +57,7 @@ function KeyEditor({ vm, account, keys }: { vm: Vm; account: string; keys: strin
     >
       <CheckboxGroup label="Keys to remove" choices={choices} {...bind("remove")} />
       <TextArea label="Keys to add" hint="One public key per line." optional {...bind("added")} />
-      <TextFileField
-        label="Load keys from a file"
-        decode={(bytes) => decodeText(bytes, true)}
-        {...bind("added")}
-      />
+      <TextFileField label="Load keys from a file" {...bind("added")} />
     </FormDialog>
   );
 }

@@ -2,12 +2,13 @@ import { expect, test } from "@playwright/test";
 import { certificateText, decodeText } from "./text-file";
 
 test("every encoding and line ending gives the same text", () => {
-  for (const text of ["#ü\n", "#ü\r", "\ufeff#ü\r\n\x1a", "\ufeff\ufeff#ü\r\r\n"]) {
+  for (const text of ["\ufeff#ü\n", "\ufeff#ü\r", "\ufeff#ü\r\n\x1a", "\ufeff\ufeff#ü\r\r\n"]) {
     const utf16 = () => Buffer.from(text, "utf16le");
     for (const bytes of [Buffer.from(text), utf16(), utf16().swap16()])
       expect(decodeText(bytes)).toBe("#ü\n");
   }
   expect(() => decodeText(Buffer.from("#ü", "latin1"))).toThrow();
+  expect(() => decodeText(Buffer.from("#a", "utf16le"))).toThrow();
 });
 
 test("a binary certificate file becomes Base64", () => {

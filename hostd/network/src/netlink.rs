@@ -282,26 +282,6 @@ impl Netlink {
         });
         Ok(v4.collect())
     }
-
-    /// Gives a link an IPv4 address.
-    ///
-    /// # Errors
-    /// It has it, or what else the kernel said.
-    pub async fn address_add(
-        &self,
-        link: &Link,
-        address: Ipv4Addr,
-        prefix: u8,
-    ) -> Result<(), NetlinkError> {
-        let request = self
-            .handle
-            .address()
-            .add(link.index, IpAddr::V4(address), prefix);
-        request
-            .execute()
-            .await
-            .map_err(refused("assign an address to", &link.name))
-    }
 }
 
 fn link(message: LinkMessage) -> Link {

@@ -10,7 +10,6 @@ use hostd_sys::tasks::spawn_blocking;
 use serde_json::{Map, Value};
 
 use super::error::{bad_request, internal};
-use crate::auth::byte_order_mark::parse_request;
 use crate::auth::write_limits::Budget;
 use crate::inputs::spelling;
 
@@ -30,7 +29,7 @@ pub(super) async fn check_large(
     let (bytes, json) = (json.len(), json.clone());
     let check = move || {
         let canonical = spelling::request(&json).ok();
-        let request = canonical.and_then(|it| parse_request::<Value>(&it).ok());
+        let request = canonical.and_then(|it| serde_json::from_slice::<Value>(&it).ok());
         request.map_or(Ok(()), |request| check_limits(endpoint, &request))
     };
     let checked = budget.in_flight(bytes, async move { spawn_blocking(check).await });

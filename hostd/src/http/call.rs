@@ -121,7 +121,7 @@ impl Call {
             return Err(bad_request("the request body is not a JSON object"));
         }
         let json = crate::inputs::spelling::request(&self.json)?;
-        let request = crate::auth::byte_order_mark::parse_request(&json)
+        let request = serde_json::from_slice(&json)
             .map_err(|error| super::body::unreadable(&json, &error))?;
         super::body::check_nulls(self.endpoint, &self.json)?;
         self.check_limits(&request)?;

@@ -115,7 +115,7 @@ pub enum SeedPlace {
         /// Which.
         device: String,
         /// Its text.
-        text: String,
+        bytes: Vec<u8>,
     },
 }
 
@@ -159,9 +159,13 @@ impl Seed {
         Ok(seed)
     }
 
-    /// Parses a file in UTF-8 or UTF-16. Comments may be in a legacy code page.
+    /// Parses a file in UTF-8 or UTF-16.
     pub fn from_bytes(bytes: &[u8], place: &str) -> Result<Self, SeedError> {
-        Self::parse(&seed_text::decode(bytes), place)
+        let text = seed_text::decode(bytes).map_err(|why| SeedError::Parse {
+            place: place.to_owned(),
+            why,
+        })?;
+        Self::parse(&text, place)
     }
 
     /// As a request to the installer.
@@ -199,10 +203,10 @@ impl SeedPlace {
             match read_volume(&device) {
                 None => {}
                 Some(None) => return Err(SeedError::NoFile(block.name)),
-                Some(Some(text)) => {
+                Some(Some(bytes)) => {
                     return Ok(Some(Self::Volume {
                         device: block.name,
-                        text,
+                        bytes,
                     }));
                 }
             }
@@ -213,7 +217,7 @@ impl SeedPlace {
     /// Gets and parses it.
     pub async fn load(&self) -> Result<Seed, SeedError> {
         match self {
-            Self::Volume { device, text } => Seed::parse(text, &format!("/dev/{device}")),
+            Self::Volume { device, bytes } => Seed::from_bytes(bytes, &format!("/dev/{device}")),
             Self::Url { url, sha256 } => {
                 let bytes = self.fetch(url, sha256.as_deref()).await?;
                 Seed::from_bytes(&bytes, url)
@@ -245,13 +249,13 @@ pub(super) fn is_on(block: &Block) -> bool {
 }
 
 /// `None`: not a seed volume. `Some(None)`: one without the file.
-fn read_volume(device: &Device) -> Option<Option<String>> {
+fn read_volume(device: &Device) -> Option<Option<Vec<u8>>> {
     if let Some(iso) = Iso::open(device) {
         if !iso.label.eq_ignore_ascii_case(LABEL) {
             return None;
         }
         let bytes = FILE_NAMES.iter().find_map(|name| iso.read(name, LEN_MAX));
-        return Some(bytes.and_then(|bytes| Some(seed_text::decode(&bytes.ok()?))));
+        return Some(bytes.and_then(Result::ok));
     }
     let fat = Fat::open(device).ok()?;
     if !fat.label().ok()??.eq_ignore_ascii_case(LABEL) {
@@ -263,8 +267,7 @@ fn read_volume(device: &Device) -> Option<Option<String>> {
             return None;
         }
         let file = fat.open_file(&entry).ok()?;
-        let bytes = file.read_vec(0, usize::try_from(entry.len).ok()?).ok()?;
-        Some(seed_text::decode(&bytes))
+        file.read_vec(0, usize::try_from(entry.len).ok()?).ok()
     };
     Some(read())
 }

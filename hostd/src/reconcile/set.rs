@@ -130,17 +130,6 @@ impl Reconcilers {
         Self(driver)
     }
 
-    /// Like [`Self::spawn`], and also takes part in live migrations with the other hosts.
-    pub fn spawn_with_peers<B: MigratingBackends>(
-        cluster: &Cluster,
-        peers: &Peers,
-        backends: HostBackends<B>,
-    ) -> Self {
-        let mut driver = Driver::new(Place::ComputeHosts, cluster, peers.host(), Loops::current());
-        start_all(&mut driver, cluster, peers, backends);
-        Self(driver)
-    }
-
     /// Stops them. VMs keep running.
     pub async fn shutdown(self) {
         self.0.shutdown().await;

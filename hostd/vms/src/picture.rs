@@ -1,10 +1,8 @@
 //! One look at a VM's display, as a client of the RFB server in the VM's process (RFC 6143). That process is not trusted:
 //! what it sends is bounded in size, and the caller bounds the time.
 
-use std::io::{self, Write};
+use std::io;
 
-use flate2::write::ZlibEncoder;
-use flate2::{Compression, Crc};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// As many as a display can show.
@@ -48,35 +46,14 @@ impl Picture {
     /// # Errors
     /// The encoder's.
     pub fn png(&self) -> io::Result<Vec<u8>> {
-        let mut lines = ZlibEncoder::new(Vec::new(), Compression::fast());
-        for line in self.pixels.chunks(usize::from(self.width) * 3) {
-            // Each line is as it is: filter 0.
-            lines.write_all(&[0])?;
-            lines.write_all(line)?;
-        }
-        let mut header = Vec::new();
-        header.extend(u32::from(self.width).to_be_bytes());
-        header.extend(u32::from(self.height).to_be_bytes());
-        // Eight bits for each of red, green and blue; the one compression, the one set of filters, no interlacing.
-        header.extend([8, 2, 0, 0, 0]);
-        let mut file = b"\x89PNG\r\n\x1a\n".to_vec();
-        chunk(&mut file, *b"IHDR", &header);
-        chunk(&mut file, *b"IDAT", &lines.finish()?);
-        chunk(&mut file, *b"IEND", &[]);
+        let mut file = Vec::new();
+        let mut encoder = png::Encoder::new(&mut file, self.width.into(), self.height.into());
+        encoder.set_color(png::ColorType::Rgb);
+        let mut image = encoder.write_header()?;
+        image.write_image_data(&self.pixels)?;
+        image.finish()?;
         Ok(file)
     }
-}
-
-/// Appends a chunk: length, type, data, and the CRC of the latter two.
-fn chunk(file: &mut Vec<u8>, kind: [u8; 4], data: &[u8]) {
-    let mut crc = Crc::new();
-    crc.update(&kind);
-    crc.update(data);
-    // A picture's pixels are fewer than 2³¹ bytes.
-    file.extend((data.len() as u32).to_be_bytes());
-    file.extend(kind);
-    file.extend(data);
-    file.extend(crc.sum().to_be_bytes());
 }
 
 /// Takes one.
@@ -214,18 +191,13 @@ mod tests {
         let picture = taken(&said(2, 2, &update)).await.unwrap();
         assert_eq!(picture.pixels, (1..=12).collect::<Vec<u8>>());
         let file = picture.png().unwrap();
-        let (head, rest) = file.split_at(8 + 8 + 13 + 4);
-        // Of a file that other programs have read.
-        let expected =
-            b"\x89PNG\r\n\x1a\n\0\0\0\x0dIHDR\0\0\0\x02\0\0\0\x02\x08\x02\0\0\0\xfd\xd4\x9as";
-        assert_eq!(head, expected);
-        let (data, end) = rest.split_at(rest.len() - 12);
-        assert_eq!(end, b"\0\0\0\0IEND\xae\x42\x60\x82");
-        assert_eq!(&data[4..8], b"IDAT");
-        let mut lines = vec![];
-        let compressed = &data[8..data.len() - 4];
-        io::Read::read_to_end(&mut flate2::read::ZlibDecoder::new(compressed), &mut lines).unwrap();
-        assert_eq!(lines, [0, 1, 2, 3, 4, 5, 6, 0, 7, 8, 9, 10, 11, 12]);
+        let mut reader = png::Decoder::new(io::Cursor::new(file))
+            .read_info()
+            .unwrap();
+        let mut pixels = [0; 12];
+        let frame = reader.next_frame(&mut pixels).unwrap();
+        assert_eq!((frame.width, frame.height), (2, 2));
+        assert_eq!(pixels[..], picture.pixels);
     }
 
     #[tokio::test]

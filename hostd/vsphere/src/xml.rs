@@ -2,17 +2,18 @@
 
 use std::str::FromStr;
 
+use api::xml::Limits;
+
 use crate::Error;
 use crate::error::printable;
 
 const SCHEMA_INSTANCE: &str = "http://www.w3.org/2001/XMLSchema-instance";
-/// Each snapshot nests one level deeper, and a disk has at most 255 parents.
-const DEPTH_MAX: usize = 300;
-/// Tags and attributes in one reply.
-const ITEMS_MAX: usize = 400_000;
-/// Attributes of one element, and namespace declarations in scope. The parser's time is quadratic
-/// in both.
-const ATTRIBUTES_MAX: usize = 32;
+const LIMITS: Limits = Limits {
+    // Each snapshot nests one level deeper, and a disk has at most 255 parents.
+    depth: 300,
+    attributes: 32,
+    items: 400_000,
+};
 
 /// An element. Names and types have no namespace.
 #[derive(Debug, Default)]
@@ -36,7 +37,7 @@ impl Element {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, Error> {
         // A stray byte in one VM's notes must not hide all VMs.
         let text = String::from_utf8_lossy(bytes);
-        check_size(&text).map_err(|cause| Error::Protocol(format!("its XML {cause}")))?;
+        (LIMITS.check(&text)).map_err(|excess| Error::Protocol(format!("it has {excess}")))?;
         let document = roxmltree::Document::parse(&text).map_err(|error| {
             Error::Protocol(format!("it is not XML: {}", printable(&error.to_string())))
         })?;
@@ -97,60 +98,6 @@ impl Element {
     pub(crate) fn optional(&self) -> Option<String> {
         (!self.text.is_empty()).then(|| self.text.clone())
     }
-}
-
-/// Runs before the parser, which recurses and has no depth limit. Malformed XML may pass.
-fn check_size(text: &str) -> Result<(), &'static str> {
-    // For each open element, the number of namespace declarations in scope.
-    let mut open: Vec<usize> = Vec::new();
-    let mut items = 0;
-    let mut rest = text;
-    while let Some((_, tag)) = rest.split_once('<') {
-        let skipped = [("!--", "-->"), ("![CDATA[", "]]>"), ("?", "?>")];
-        let skipped = skipped.iter().find(|(start, _)| tag.starts_with(start));
-        if let Some((start, end)) = skipped {
-            rest = tag[start.len()..].split_once(end).ok_or("is cut off")?.1;
-            items += 1;
-        } else if let Some(after) = tag.strip_prefix('/') {
-            open.pop();
-            rest = after;
-        } else {
-            let (length, attributes) = measure_tag(tag).ok_or("is cut off")?;
-            let mut namespaces = open.last().copied().unwrap_or(0);
-            if attributes > 0 {
-                namespaces += tag[..length].matches("xmlns").count();
-            }
-            if attributes.max(namespaces) > ATTRIBUTES_MAX {
-                return Err("has too many attributes");
-            }
-            if !tag[..length].ends_with('/') {
-                open.push(namespaces);
-            }
-            items += 1 + attributes;
-            rest = &tag[length..];
-        }
-        if open.len() > DEPTH_MAX {
-            return Err("is nested too deeply");
-        }
-        if items > ITEMS_MAX {
-            return Err("has too many elements");
-        }
-    }
-    Ok(())
-}
-
-/// The offset of the `>` that ends a start tag, and the number of its attributes.
-fn measure_tag(tag: &str) -> Option<(usize, usize)> {
-    let (mut quote, mut attributes) = (None, 0);
-    for (offset, byte) in tag.bytes().enumerate() {
-        match (quote, byte) {
-            (None, b'>') => return Some((offset, attributes)),
-            (None, b'"' | b'\'') => (quote, attributes) = (Some(byte), attributes + 1),
-            (Some(opening), _) if opening == byte => quote = None,
-            _ => {}
-        }
-    }
-    None
 }
 
 /// Escapes text for an element or a quoted attribute.

@@ -6,15 +6,20 @@ use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
     KeyPair as _, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256, RsaKeyPair, UnparsedPublicKey,
 };
+use der::asn1::AnyRef;
+use der::{Encode as _, Tag, TagNumber};
 
 pub(crate) const SIGNATURE_LEN: usize = 256;
 
-const INTEGER: u8 = 0x02;
-pub(crate) const OCTETS: u8 = 0x04;
-pub(crate) const SEQUENCE: u8 = 0x30;
-pub(crate) const SET: u8 = 0x31;
-/// The constructed, context-specific tag `[0]`.
-pub(crate) const TAGGED: u8 = 0xa0;
+const INTEGER: Tag = Tag::Integer;
+pub(crate) const OCTETS: Tag = Tag::OctetString;
+pub(crate) const SEQUENCE: Tag = Tag::Sequence;
+pub(crate) const SET: Tag = Tag::Set;
+/// The tag `[0]`.
+pub(crate) const TAGGED: Tag = Tag::ContextSpecific {
+    constructed: true,
+    number: TagNumber(0),
+};
 
 /// The `AlgorithmIdentifier` 2.16.840.1.101.3.4.2.1.
 pub(crate) const SHA256: &[u8] = b"\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00";
@@ -187,18 +192,9 @@ impl Signer {
 }
 
 /// Encodes one DER value.
-pub(crate) fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let content = parts.concat();
-    let mut encoded = vec![tag];
-    if content.len() < 0x80 {
-        encoded.push(content.len() as u8);
-    } else {
-        let len = &content.len().to_be_bytes()[content.len().leading_zeros() as usize / 8..];
-        encoded.push(0x80 | len.len() as u8);
-        encoded.extend(len);
-    }
-    encoded.extend(content);
-    encoded
+pub(crate) fn der(tag: Tag, parts: &[&[u8]]) -> Vec<u8> {
+    let encoded = AnyRef::new(tag, &parts.concat()).and_then(|it| it.to_der());
+    encoded.expect("a signature is far below the length limit of DER")
 }
 
 /// Whether `haystack`, such as a signature database, holds these bytes.

@@ -5,20 +5,10 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use flate2::write::ZlibEncoder;
-use flate2::{Compression, Crc};
-
 use super::{Vm, refuse};
 use crate::control::{Answer, ExitReason, Outcome, RefusalCode};
 use crate::devices::vnc::frame::Frame;
 use crate::devices::vnc::picture::Picture;
-
-/// Eight bits for each of red, green and blue, with the standard methods and no interlacing.
-const PIXEL_FORMAT: [u8; 5] = [8, 2, 0, 0, 0];
-const NO_FILTER: u8 = 0;
-
-/// Turns each write into a chunk of image data, so that the image is never held in memory.
-struct DataChunks<'a>(&'a File);
 
 impl Vm {
     pub(super) fn keep_last_screen(&mut self, file: Option<OwnedFd>) -> Outcome {
@@ -45,48 +35,26 @@ impl Vm {
 }
 
 /// Writes nothing if the display is off.
-fn write_png(picture: &Arc<dyn Picture>, mut file: &File) -> io::Result<()> {
+fn write_png(picture: &Arc<dyn Picture>, file: &File) -> io::Result<()> {
     let mut frame = Frame::default();
     frame.refresh(picture)?;
     if picture.mode().is_none() {
         return Ok(());
     }
     let (width, height) = frame.size();
-    let size = [width, height].map(|side| u32::from(side).to_be_bytes());
-    file.write_all(b"\x89PNG\r\n\x1a\n")?;
-    write_chunk(
-        file,
-        b"IHDR",
-        &[size.as_flattened(), &PIXEL_FORMAT].concat(),
-    )?;
-    let mut encoder = ZlibEncoder::new(DataChunks(file), Compression::fast());
-    let (mut pixels, mut line) = (Vec::new(), vec![NO_FILTER]);
+    let mut encoder = png::Encoder::new(file, width.into(), height.into());
+    encoder.set_color(png::ColorType::Rgb);
+    let mut image = encoder.write_header()?;
+    // The image is never held in memory.
+    let mut lines = image.stream_writer()?;
+    let mut pixels = Vec::new();
     for y in 0..height {
         frame.line(0, y, width, &mut pixels);
-        line.truncate(1);
-        for pixel in &pixels {
-            line.extend_from_slice(&pixel.to_be_bytes()[1..]);
-        }
-        encoder.write_all(&line)?;
+        let line = pixels
+            .iter()
+            .flat_map(|it| it.to_be_bytes().into_iter().skip(1));
+        lines.write_all(&Vec::from_iter(line))?;
     }
-    encoder.finish()?;
-    write_chunk(file, b"IEND", &[])
-}
-
-fn write_chunk(mut file: &File, kind: &[u8; 4], data: &[u8]) -> io::Result<()> {
-    let mut crc = Crc::new();
-    crc.update(kind);
-    crc.update(data);
-    let [length, sum] = [data.len() as u32, crc.sum()].map(u32::to_be_bytes);
-    file.write_all(&[&length[..], kind, data, &sum].concat())
-}
-
-impl Write for DataChunks<'_> {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        write_chunk(self.0, b"IDAT", data).map(|()| data.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    lines.finish()?;
+    Ok(image.finish()?)
 }

@@ -4,29 +4,11 @@ use std::path::Path;
 
 use api::images::ImageFormat;
 use api::names::{NAME_LEN_MAX, Name};
+use api::signatures::Signature;
 
 use super::Kind;
 use crate::failure::Failure;
 use crate::output::word;
-
-const DISKS: [(usize, &[u8], ImageFormat); 6] = [
-    (0, b"QFI\xfb", ImageFormat::Qcow2),
-    (0, b"KDMV", ImageFormat::Vmdk),
-    (0, b"# Disk DescriptorFile", ImageFormat::Vmdk),
-    (0, b"vhdxfile", ImageFormat::Vhdx),
-    (0, b"conectix", ImageFormat::Vhd),
-    (64, b"\x7f\x10\xda\xbe", ImageFormat::Vdi),
-];
-
-/// gzip, xz, zstd, bzip2, ZIP and 7z.
-const COMPRESSED: [&[u8]; 6] = [
-    b"\x1f\x8b\x08",
-    b"\xfd7zXZ\0",
-    b"\x28\xb5\x2f\xfd",
-    b"BZh",
-    b"PK\x03\x04",
-    b"7z\xbc\xaf",
-];
 
 /// The kind and format of a file that starts with `header` and ends with the sector `footer`.
 /// Where those are not conclusive, the host detects the format.
@@ -37,12 +19,13 @@ pub(super) fn classify(
     format: Option<ImageFormat>,
 ) -> Result<(Kind, ImageFormat), Failure> {
     let (shown, extension) = (file.display(), extension(file));
-    let has = |at: usize, magic: &[u8]| header.get(at..).is_some_and(|it| it.starts_with(magic));
-    let detected = DISKS
-        .iter()
-        .find(|(at, magic, _)| has(*at, magic))
-        .map(|it| it.2);
-    let is_compressed = COMPRESSED.iter().any(|magic| has(0, magic));
+    let signature = Signature::of(header);
+    let detected = match signature {
+        Some(Signature::Disk(format)) => Some(format),
+        _ => (header.starts_with(b"# Disk DescriptorFile")).then_some(ImageFormat::Vmdk),
+    };
+    let is_compressed = signature.is_some_and(Signature::is_packed);
+    let is_partitioned = header.get(510..512) == Some(b"\x55\xaa");
     let chosen = kind
         .or(format.or(detected).map(|_| Kind::Disk))
         .or(kind_of(file));
@@ -59,7 +42,7 @@ pub(super) fn classify(
     if format.is_some() || chosen != Kind::Disk {
         return Ok((chosen, format.unwrap_or(ImageFormat::Raw)));
     }
-    if has(0, b"COWD") || has(0, b"\xbe\xba\xfe\xca") {
+    if signature == Some(Signature::Delta) {
         return Err(Failure::Usage(format!(
             "`{shown}` is a snapshot's delta, not a whole disk; use the VM's .vmx file or the \
              snapshot's descriptor, such as `NAME-000001.vmdk`"
@@ -77,8 +60,7 @@ pub(super) fn classify(
         }
         (Some(format), _) => format,
         (None, _) if footer.starts_with(b"conectix") => ImageFormat::Vhd,
-        // A partition table.
-        (None, _) if has(510, b"\x55\xaa") && !is_compressed => ImageFormat::Raw,
+        (None, _) if is_partitioned && !is_compressed => ImageFormat::Raw,
         (None, _) if is_compressed || is_flat || kind.is_some() => ImageFormat::Auto,
         (None, "qcow2" | "vmdk" | "vhdx" | "vhd" | "vdi") => {
             return Err(Failure::Usage(format!(

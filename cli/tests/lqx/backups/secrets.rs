@@ -7,7 +7,7 @@ use super::*;
 #[test]
 fn a_passphrase_is_the_same_with_a_byte_order_mark_and_in_utf16() {
     let lab = Lab::start(1);
-    // The API removes the mark before the request is validated.
+    // The mark is removed before the request is validated.
     assert!(add_target(&lab, "\u{feff}", 1).contains("must be 1 to 1024 bytes"));
     let marked = format!("\u{feff}{PASSPHRASE}\r");
     add_target(&lab, &marked, 0);

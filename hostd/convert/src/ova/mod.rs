@@ -150,7 +150,7 @@ pub(crate) fn open_part(
     if package.is_vmx() {
         return Ok(vmx::open_at(&package, start, unpacker)?);
     }
-    let text = package.descriptor().text(unpacker)?;
+    let text = package.descriptor().stored_text(unpacker)?;
     let document = xml::parse(&text)?;
     Contents::new(&package, document.root_element(), unpacker)?.open_at(start)
 }

@@ -347,6 +347,18 @@ fn archive_layouts_and_compression_are_read() {
     }
 }
 
+#[test]
+fn an_undeclared_code_page_is_refused_but_opens_in_a_stored_image() {
+    let mut bytes = described("Web server", "Web s~rver");
+    let start = look(&bytes).unwrap().disks[0].start;
+    let at = bytes.windows(6).position(|it| it == b"s~rver").unwrap();
+    bytes[at + 1] = 0xe9;
+    refused(&bytes, "not valid UTF-8");
+    let (file, mut heartbeat) = (parts(&bytes), || Ok(()));
+    let mut unpacker = crate::unpack::Unpacker::new(&file, None, &mut heartbeat);
+    assert!(super::open_part(&file, start, &mut unpacker).is_ok());
+}
+
 fn item(kind: u32, id: u32, attributes: &str, fields: &[(&str, &str)]) -> String {
     let field = |(name, value): &(&str, &str)| format!("<rasd:{name}>{value}</rasd:{name}>");
     let fields: String = fields.iter().map(field).collect();

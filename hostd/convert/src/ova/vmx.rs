@@ -340,7 +340,7 @@ pub(super) fn open_at(
     start: u64,
     unpacker: &mut Unpacker<'_>,
 ) -> Result<Box<dyn Content>, ConvertError> {
-    for file in parse(&package.descriptor().text(unpacker)?)?.disk_files {
+    for file in parse(&package.descriptor().stored_text(unpacker)?)?.disk_files {
         let member = find_disk(package, &file)?;
         if member.start == start {
             return open_disk(package, member, unpacker);

@@ -1,5 +1,6 @@
 //! Parses an OVF descriptor within limits, and looks up elements without regard to namespaces.
 
+use api::xml::Limits;
 use roxmltree::{Document, Node, ParsingOptions};
 
 use super::{OvaError, damaged, unsupported};
@@ -8,14 +9,17 @@ use crate::unpack::plain;
 
 /// Most elements, comments and texts.
 const NODES_MAX: u32 = 100_000;
-/// Deepest nesting of elements, because the parser is recursive. VirtualBox needs about ten.
-const DEPTH_MAX: usize = 64;
-/// Most attributes of an element, and most namespaces in scope. The parser is quadratic in both.
-const ATTRIBUTES_MAX: usize = 64;
+const LIMITS: Limits = Limits {
+    // VirtualBox needs about ten.
+    depth: 64,
+    attributes: 64,
+    // The parser counts the nodes itself.
+    items: usize::MAX,
+};
 
 /// Parses a descriptor. Document types are refused, so there are no entities to expand.
 pub(super) fn parse(text: &str) -> Result<Document<'_>, OvaError> {
-    check_shape(text)?;
+    (LIMITS.check(text)).map_err(|excess| ConvertError::unsupported(excess.to_string()))?;
     let options = ParsingOptions {
         allow_dtd: false,
         nodes_limit: NODES_MAX,
@@ -33,55 +37,6 @@ pub(super) fn parse(text: &str) -> Result<Document<'_>, OvaError> {
         "Envelope" => Ok(document),
         _ => Err(damaged("the descriptor is not an OVF envelope")),
     }
-}
-
-/// Checks [`DEPTH_MAX`] and [`ATTRIBUTES_MAX`], as far as the text is well-formed.
-fn check_shape(mut text: &str) -> Result<(), OvaError> {
-    const SKIPPED: [(&str, &str); 4] = [
-        ("<!--", "-->"),
-        ("<![CDATA[", "]]>"),
-        ("<?", "?>"),
-        ("</", ">"),
-    ];
-    // The number of namespace declarations of each open element.
-    let mut open: Vec<usize> = Vec::new();
-    while let Some(at) = text.find('<') {
-        text = &text[at..];
-        if let Some((start, end)) = SKIPPED.iter().find(|(start, _)| text.starts_with(start)) {
-            if *start == "</" {
-                open.pop();
-            }
-            text = text[start.len()..].split_once(end).map_or("", |it| it.1);
-            continue;
-        }
-        let (mut attributes, mut namespaces) = (0, 0);
-        let is_empty = loop {
-            // The parser stops at an unterminated tag too.
-            let Some(at) = text.find(['>', '"', '\'']) else {
-                return Ok(());
-            };
-            let (before, mark, rest) = (&text[..at], &text[at..=at], &text[at + 1..]);
-            if mark == ">" {
-                text = rest;
-                break before.ends_with('/');
-            }
-            text = rest.split_once(mark).map_or("", |it| it.1);
-            attributes += 1;
-            namespaces += usize::from(before.contains("xmlns"));
-            if attributes.max(namespaces + open.iter().sum::<usize>()) > ATTRIBUTES_MAX {
-                return Err(unsupported(
-                    "an XML element with more than 64 attributes or namespaces",
-                ));
-            }
-        };
-        if !is_empty {
-            open.push(namespaces);
-        }
-        if open.len() > DEPTH_MAX {
-            return Err(unsupported("XML that is nested more than 64 levels deep"));
-        }
-    }
-    Ok(())
 }
 
 /// The name of an element. OVF 0.9 and oVirt write `<Section xsi:type="ovf:DiskSection_Type">`.

@@ -3,7 +3,9 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-use api::appliances::files::{decode_name, normalize_path, referenced_paths};
+use api::appliances::files::{
+    decode_name, decode_stored, decode_text, normalize_path, referenced_paths,
+};
 use vmm::disk::content::Parts;
 
 use super::codec::Codec;
@@ -66,9 +68,19 @@ impl Member {
 
     /// The content of a descriptor or manifest.
     pub(crate) fn text(&self, unpacker: &mut Unpacker<'_>) -> Result<String, ConvertError> {
+        decode_text(&self.text_bytes(unpacker)?)
+            .map_err(|error| ConvertError::unsupported(error.to_string()).in_file(&self.name))
+    }
+
+    /// The descriptor of an image that was accepted earlier.
+    pub(crate) fn stored_text(&self, unpacker: &mut Unpacker<'_>) -> Result<String, ConvertError> {
+        Ok(decode_stored(&self.text_bytes(unpacker)?))
+    }
+
+    fn text_bytes(&self, unpacker: &mut Unpacker<'_>) -> Result<Vec<u8>, ConvertError> {
         let content = check_text_size(self.size()).and_then(|()| self.content(unpacker));
-        let text = content.and_then(|content| read_text(&content));
-        text.map_err(|error| error.in_file(&self.name))
+        let bytes = content.and_then(|content| read_text(&content));
+        bytes.map_err(|error| error.in_file(&self.name))
     }
 
     /// Whether the name ends with one of these lower-case suffixes, ignoring case.

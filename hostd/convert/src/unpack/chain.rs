@@ -2,7 +2,7 @@
 
 use std::io;
 
-use api::appliances::files::decode_text;
+use api::appliances::files::decode_stored;
 use api::appliances::vmware::{VmxSettings, base_name};
 use hostd_sys::report::chain;
 use uuid::Uuid;
@@ -21,7 +21,7 @@ const CHAIN_MAX: usize = 256;
 /// The descriptor of a VMDK disk, whether it is the whole file or embedded in it.
 pub(crate) fn vmdk_descriptor(file: &Parts) -> Result<Option<VmdkDescriptor>, ConvertError> {
     Ok(match detect(file)? {
-        Kind::VmdkDescriptor => Some(VmdkDescriptor::parse(&read_text(file)?)?),
+        Kind::VmdkDescriptor => Some(VmdkDescriptor::parse(&decode_stored(&read_text(file)?))?),
         // The reader reports a damaged header, if the file is needed.
         Kind::Disk(ImageFormat::Vmdk) => VmdkDescriptor::embedded(file).unwrap_or(None),
         _ => None,
@@ -96,7 +96,7 @@ impl VmdkFiles for Files<'_, '_> {
     }
 
     fn decode(&self, bytes: &[u8]) -> String {
-        decode_text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned())
+        decode_stored(bytes)
     }
 }
 

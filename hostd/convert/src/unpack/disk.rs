@@ -136,7 +136,8 @@ fn open_extents(
     origin: Origin<'_>,
     unpacker: &mut Unpacker<'_>,
 ) -> Result<Box<dyn Content>, ConvertError> {
-    let extents = VmdkExtent::parse_all(&read_text(descriptor)?)?;
+    let text = api::appliances::files::decode_stored(&read_text(descriptor)?);
+    let extents = VmdkExtent::parse_all(&text)?;
     let (archive, referrer) = origin.ok_or(OpenImageError::Elsewhere)?;
     if extents.len() > super::archive::ENTRIES_MAX {
         return Err(super::archive::too_many_entries());

@@ -25,7 +25,7 @@ pub(crate) mod tests;
 use std::io;
 
 use api::appliances::TEXT_MAX;
-use api::appliances::files::{DESCRIPTOR_BYTES_MAX, decode_text};
+use api::appliances::files::DESCRIPTOR_BYTES_MAX;
 use vmm::disk::content::Parts;
 
 pub(crate) use self::archive::{Archive, Member, names};
@@ -105,12 +105,12 @@ pub(crate) fn too_deep() -> ConvertError {
     ))
 }
 
-/// Reads a descriptor or manifest.
-pub(crate) fn read_text(file: &Parts) -> Result<String, ConvertError> {
+/// Reads the bytes of a descriptor or manifest.
+pub(crate) fn read_text(file: &Parts) -> Result<Vec<u8>, ConvertError> {
     check_text_size(file.length())?;
     let mut bytes = vec![0; file.length() as usize];
     file.read(0, &mut bytes)?;
-    decode_text(&bytes).map_err(|error| ConvertError::unsupported(error.to_string()))
+    Ok(bytes)
 }
 
 fn check_text_size(bytes: u64) -> Result<(), ConvertError> {

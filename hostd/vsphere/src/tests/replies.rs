@@ -160,14 +160,14 @@ fn xml_is_bounded_before_it_is_parsed() {
     let attributes: String = (0..100).map(|n| format!(" a{n}=''")).collect();
     let namespaces: String = (0..100).map(|n| format!("<a xmlns:n{n}='u'>")).collect();
     for (text, expected) in [
-        ("<a>".repeat(100_000), "nested too deeply"),
-        ("<a b='/>'>".repeat(100_000), "nested too deeply"),
-        ("<a><!--></a>-->".repeat(100_000), "nested too deeply"),
-        ("<a><![CDATA[</a>]]>".repeat(100_000), "nested too deeply"),
-        ("<a><?x </a>?>".repeat(100_000), "nested too deeply"),
-        ("<a/>".repeat(400_001), "too many elements"),
-        (format!("<a{attributes}/>"), "too many attributes"),
-        (namespaces, "too many attributes"),
+        ("<a>".repeat(100_000), "300 levels deep"),
+        ("<a b='/>'>".repeat(100_000), "300 levels deep"),
+        ("<a><!--></a>-->".repeat(100_000), "300 levels deep"),
+        ("<a><![CDATA[</a>]]>".repeat(100_000), "300 levels deep"),
+        ("<a><?x </a>?>".repeat(100_000), "300 levels deep"),
+        ("<a/>".repeat(400_001), "400000 elements"),
+        (format!("<a{attributes}/>"), "32 attributes"),
+        (namespaces, "32 attributes"),
         ("<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>".into(), "DTD"),
     ] {
         let error = Element::parse(text.as_bytes()).unwrap_err().to_string();

@@ -99,7 +99,7 @@ fn openssl(dir: &TempDir, line: &str) -> String {
         .output()
         .unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
-    file_text(&output.stdout)
+    file_text(&output.stdout).unwrap()
 }
 
 #[test]

@@ -15,19 +15,6 @@ const BLOCK: u64 = 4096;
 const HEADER_BYTES: u64 = 512;
 /// LVM uses at most half of a metadata area, and the largest area has 128 MiB.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
-const CRC_TABLE: [u32; 256] = {
-    let (mut table, mut index) = ([0; 256], 0);
-    while index < 256 {
-        let (mut value, mut bit) = (index as u32, 0);
-        while bit < 8 {
-            value = (value >> 1) ^ ((value & 1) * 0xedb8_8320);
-            bit += 1;
-        }
-        table[index] = value;
-        index += 1;
-    }
-    table
-};
 
 /// A physical volume, and where its current metadata is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,8 +29,9 @@ pub(super) struct Label {
 
 /// CRC-32 with LVM's initial value, and without the final inversion.
 fn checksum(bytes: &[u8]) -> u32 {
-    let step = |sum: u32, byte: &u8| (sum >> 8) ^ CRC_TABLE[usize::from(sum as u8 ^ *byte)];
-    bytes.iter().fold(0xf597_a6cf, step)
+    let mut crc = crc32fast::Hasher::new_with_initial(!0xf597_a6cf);
+    crc.update(bytes);
+    !crc.finalize()
 }
 
 fn damaged() -> io::Error {
