@@ -19,7 +19,7 @@ use hostd::host::logs::Ring;
 use hostd::http::Context;
 use hostd::network::address::{Ipv4Net, ManagementState, Phase};
 use hostd::storage::point_in_time::FirmwareState;
-use hostd::vms::{Launcher as _, VmRequest};
+use hostd::vms::Launcher as _;
 use hostd_fake::{FakeLauncher, FakeLinks, OpenConverter};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -238,7 +238,7 @@ impl DevHost {
         let launcher = self.launcher()?;
         self.stop();
         for process in launcher.list() {
-            launcher.request(process.vm, VmRequest::Kill).await;
+            launcher.kill(process.vm);
             let forgotten = launcher.forget(process.vm).await;
             ensure!(forgotten.is_ok(), "{forgotten:?}");
         }

@@ -38,7 +38,7 @@ use crate::cluster::Cluster;
 use crate::host::SystemApi;
 use crate::reconcile::checkpoints;
 use crate::storage::pools::HostVolumes;
-use crate::vms::{GuestHold, Launcher, LocalVm, Phase, VmRequest};
+use crate::vms::{GuestHold, Launcher, LocalVm, Phase, VmNotice};
 
 /// How long guests get to power themselves off before they are suspended.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
@@ -258,7 +258,7 @@ impl<L: Launcher> Drain<L> {
         let work = async {
             info!(guests = self.remaining().len(), "shutting down guests");
             for vm in self.remaining() {
-                self.launcher.request(vm, VmRequest::PowerButton).await;
+                self.launcher.notify(vm, VmNotice::PowerButton);
             }
             let _ = timeout(timers::period(DRAIN_WITHIN), until(is_down)).await;
             let suspended = async {

@@ -19,7 +19,7 @@ use crate::host::SystemApi;
 use crate::loops::Pacer;
 use crate::monitoring::Monitor;
 use crate::monitoring::ups::Supply;
-use crate::vms::{Launcher, Phase, VmRequest};
+use crate::vms::{Launcher, Phase, VmNotice};
 
 /// A host shuts down alone after this time without quorum. It outlasts an election and a lease.
 const ALONE_AFTER: Duration = Duration::from_secs(20);
@@ -151,9 +151,9 @@ impl PowerFailure {
                 let is_paused = it.phase == Phase::Paused || is_leased == Some(true) && !has_lease;
                 if is_paused || Instant::now() >= deadline {
                     warn!(vm = %it.vm, is_paused, "powering off a VM that cannot shut down");
-                    launcher.request(it.vm, VmRequest::Kill).await;
+                    launcher.kill(it.vm);
                 } else if it.button.is_none_or(|ago| ago >= PRESS_EVERY) {
-                    launcher.request(it.vm, VmRequest::PowerButton).await;
+                    launcher.notify(it.vm, VmNotice::PowerButton);
                 }
             }
             sleep(Duration::from_millis(250)).await;

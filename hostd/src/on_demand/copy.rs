@@ -32,7 +32,7 @@ use crate::storage::Volumes;
 use crate::storage::pools::GrowingDisk;
 use crate::vms::copies::{MAP_LOST, copy_id};
 use crate::vms::plan::planned_disk;
-use crate::vms::{Launcher, PlannedDisk, fault};
+use crate::vms::{Launcher, PlannedDisk, VmRequest, VmResponse, fault};
 
 /// How often a VM process is asked for its progress, and a failed step is repeated.
 const TICK: Duration = Duration::from_secs(1);
@@ -394,7 +394,8 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
 
     async fn follow_process(&mut self) -> Result<(), Fault> {
         let (copies, vm, volume) = (Arc::clone(&self.copies), self.vm, self.volume);
-        let all = match copies.launcher.copy_progress(vm).await {
+        let response = copies.launcher.request(vm, VmRequest::CopyProgress).await;
+        let all = match response.and_then(VmResponse::copies) {
             Ok(all) => all,
             // The process may be ending, or busy with a memory dump.
             Err(fault) => {
@@ -413,7 +414,10 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         })?;
         self.note(progress);
         match self.connect(progress.has_source)? {
-            Some(socket) => copies.launcher.attach_copy_source(vm, volume, socket).await,
+            Some(socket) => {
+                let attach = VmRequest::AttachCopySource(volume, socket);
+                copies.launcher.request(vm, attach).await.map(drop)
+            }
             None => problem_of(progress, &self.feed).map_or(Ok(()), Err),
         }
     }

@@ -10,7 +10,7 @@ use crate::storage::Volumes;
 use crate::storage::checkpoints::{CheckpointStore, LockedStore, Logs, Stamp};
 use crate::storage::error::StorageError;
 use crate::vms::plan::disk_id;
-use crate::vms::{Launcher, OpenedVm, Phase, VmPlan};
+use crate::vms::{Launcher, OpenedVm, Phase, VmPlan, VmRequest, VmResponse};
 
 /// Stores the logs of a process that has exited. Must precede the report of the exit: until then,
 /// the state lets nothing else write to the volumes.
@@ -20,7 +20,10 @@ pub(crate) async fn keep(
     volumes: &impl Volumes,
     (vm, generation): (VmId, u64),
 ) {
-    let (Some(store), Some(mut closed)) = (volumes.checkpoints(), launcher.checkpoints(vm)) else {
+    let logs = launcher.request(vm, VmRequest::Checkpoints).await;
+    let (Some(store), Ok(VmResponse::Checkpoints(Some(mut closed)))) =
+        (volumes.checkpoints(), logs)
+    else {
         return;
     };
     let stamp = agreed.read(|state| stamp_of_run(state, vm, generation));

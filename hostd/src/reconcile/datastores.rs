@@ -11,7 +11,7 @@ use tracing::warn;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
-use crate::vms::{Launcher, LocalVm, VmRequest};
+use crate::vms::{Launcher, LocalVm};
 
 /// Failed operations are retried by the clock.
 const LOOK: Duration = Duration::from_secs(1);
@@ -54,7 +54,7 @@ impl<A: Agreed, B: BackendTypes> DatastoreReconciler<A, B> {
                 };
                 self.agreed.report(observed).await?;
             }
-            self.backends.launcher.request(vm, VmRequest::Kill).await;
+            self.backends.launcher.kill(vm);
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use vmm::disk::moving::NOT_EXTENDED;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::pools::{GrowingDisk, Pools};
 use crate::vms::BackendTypes;
-use crate::vms::Launcher;
+use crate::vms::{Launcher, VmNotice, VmRequest, VmResponse};
 
 /// How often the VMs are looked at, and so the least time between two checks of one.
 const TICK: Duration = Duration::from_millis(250);
@@ -135,7 +135,8 @@ impl<A: Agreed, B: BackendTypes> Reconciler for LayerExtension<A, B> {
             };
             let mut it = before.remove(&vm).unwrap_or_default();
             it.collect(vm);
-            let is_paused = launcher.expect_extension(vm, it.expects_extension());
+            launcher.notify(vm, VmNotice::ExpectExtension(it.expects_extension()));
+            let is_paused = launcher.inspect(vm).is_out_of_space;
             it.paused_at = is_paused.then(|| it.paused_at.unwrap_or_else(Instant::now));
             if it.is_due(want.is_incoming) {
                 it.checked_at = Some(Instant::now());
@@ -145,7 +146,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for LayerExtension<A, B> {
             watched.insert(vm, it);
         }
         for vm in before.into_keys() {
-            launcher.expect_extension(vm, false);
+            launcher.notify(vm, VmNotice::ExpectExtension(false));
         }
         Ok(if watched.is_empty() { IDLE } else { TICK })
     }
@@ -168,7 +169,8 @@ async fn check<B: BackendTypes>(
             return Ok(());
         }
     }
-    let watermarks = match launcher.watermarks(vm).await {
+    let response = launcher.request(vm, VmRequest::Watermarks).await;
+    let watermarks = match response.and_then(VmResponse::watermarks) {
         Ok(watermarks) => watermarks,
         Err(fault) => {
             debug!(%vm, cause = fault.cause, "could not read a VM's watermarks");
@@ -185,7 +187,7 @@ async fn check<B: BackendTypes>(
     }
     if is_extended {
         // Resumes a guest that has outrun the extension. Its process also retries by itself.
-        drop(launcher.watermarks(vm).await);
+        drop(launcher.request(vm, VmRequest::Watermarks).await);
     }
     outcome
 }

@@ -50,7 +50,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for LeaseLoop<A, B> {
         let extended = self.agreed.read(extended);
         // All at once: one that does not answer is no reason for another to stand still.
         let told = extended.into_iter();
-        join_all(told.map(|(vm, until_ms)| launcher.extend(vm, until_ms))).await;
+        join_all(told.map(|(vm, until)| launcher.request(vm, VmRequest::ExtendLease(until)))).await;
         if now_ms() < until_ms {
             return Ok(IDLE);
         }
@@ -67,7 +67,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for LeaseLoop<A, B> {
             let is_later = |claim: &&(VmId, u64)| claim.0 == vm && claim.1 > generation;
             if let Some((_, by)) = claims.iter().find(is_later) {
                 warn!(%vm, generation, by, "a paused VM was reassigned to another host; killing its local process");
-                launcher.request(vm, VmRequest::Kill).await;
+                launcher.kill(vm);
             }
         }
         Ok(LOOK)

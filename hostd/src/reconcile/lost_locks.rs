@@ -53,7 +53,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for LostLocks<A, B> {
         checks.reap();
         for (pool, vms) in self.agreed.read(|state| users(state, self.host)) {
             let processes = vms.into_iter().filter_map(|(vm, generation)| {
-                Some((vm, generation, self.backends.launcher.process_id(vm)?))
+                Some((vm, generation, self.backends.launcher.inspect(vm).pid?))
             });
             checks.spawn(pool, check(self.agreed.clone(), pool, processes.collect()));
         }

@@ -11,7 +11,7 @@ use super::vms::VmLoop;
 use super::{Agreed, RoundError};
 use crate::storage::Images;
 use crate::vms::BackendTypes;
-use crate::vms::{Launcher, plan as vm_plan};
+use crate::vms::{Launcher, VmRequest, plan as vm_plan};
 
 impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     /// The running VMs that have a wrong disc, each with the discs that it should have.
@@ -22,7 +22,12 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             with_drives.map(|vm| (vm.id, vm_plan::media(vm))).collect()
         });
         wanted.retain(|(vm, media)| {
-            let have = self.backends.launcher.media(*vm).unwrap_or_default();
+            let have = self
+                .backends
+                .launcher
+                .inspect(*vm)
+                .media
+                .unwrap_or_default();
             media.iter().zip(&have).any(|(want, have)| want != have)
         });
         wanted
@@ -49,7 +54,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     ) -> Result<(), RoundError> {
         let launcher = &self.backends.launcher;
         let seed = (self.agreed).read(|state| seeds::of(state.vm(vm)?).into_iter().next());
-        let (Some(seed), Some(own)) = (seed, launcher.media(vm)) else {
+        let (Some(seed), Some(own)) = (seed, launcher.inspect(vm).media) else {
             return Ok(());
         };
         let file = seed.open().map_err(|error| {
@@ -62,7 +67,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         })?;
         // The drive follows the VM's own, and the launcher records no image for it.
         let disc = Some((ImageId(uuid::Uuid::nil()), file));
-        launcher.change_medium(vm, own.len() as u8, disc).await?;
+        let change = VmRequest::ChangeMedium(own.len() as u8, disc);
+        launcher.request(vm, change).await?;
         let report = VmReport::AnswerFileRemoved;
         let observed = Command::VmObserved {
             vm,
@@ -88,7 +94,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         if !by_guest {
             return Ok(());
         }
-        for (drive, image) in self.backends.launcher.ejected(vm) {
+        let response = self.backends.launcher.request(vm, VmRequest::EjectedMedia);
+        for (drive, image) in response.await?.ejected_media()? {
             let report = VmReport::Ejected { drive, image };
             self.agreed
                 .report(Command::VmObserved {
@@ -106,7 +113,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         vm: VmId,
         media: Vec<Option<ImageId>>,
     ) -> Result<(), Fault> {
-        let have = self.backends.launcher.media(vm).unwrap_or_default();
+        let have = self.backends.launcher.inspect(vm).media.unwrap_or_default();
         let mut result = Ok(());
         for (drive, (want, have)) in (0u8..).zip(media.into_iter().zip(have)) {
             if want != have {
@@ -129,6 +136,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             Some(image) => Some((image, self.backends.images.open(image).await?)),
             None => None,
         };
-        self.backends.launcher.change_medium(vm, drive, disc).await
+        let change = VmRequest::ChangeMedium(drive, disc);
+        self.backends.launcher.request(vm, change).await.map(drop)
     }
 }

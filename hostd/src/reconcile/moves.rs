@@ -34,7 +34,7 @@ use crate::storage::pools::Pools;
 use crate::storage::transfer::{VmFiles, VmFilesPart, VolumeFiles};
 use crate::storage::{Volumes, passes};
 use crate::vms::BackendTypes;
-use crate::vms::{Launcher, Phase, fault};
+use crate::vms::{Launcher, Phase, VmRequest, fault};
 
 /// The interval of retries and of progress reports.
 const RETRY: Duration = Duration::from_secs(1);
@@ -134,7 +134,7 @@ pub(super) async fn scan_source(
         return;
     };
     let number = uuid::Uuid::new_v4().as_u64_pair().1;
-    let ask = |step, files| launcher.move_disk(vm, volume, step, None, files);
+    let ask = |step, files| launcher.request(vm, VmRequest::MoveDisk(volume, step, None, files));
     let failed = |error: std::io::Error| Fault::from(DriverError::from(error));
     let passed = async {
         ask(MoveStep::BeginScan(number), Vec::new()).await?;
@@ -410,7 +410,9 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         else {
             return self.copy(id, moving, plan).await.map(drop);
         };
-        let ask = |step, key, files| self.backends.launcher.move_disk(vm, id, step, key, files);
+        let launcher = &self.backends.launcher;
+        let ask =
+            |step, key, files| launcher.request(vm, VmRequest::MoveDisk(id, step, key, files));
         let flattens = self.agreed.read(|state| {
             state
                 .volume(id)
@@ -435,7 +437,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         while self.is_valid(id, moving) {
             let status = match ask(MoveStep::Status, None, Vec::new()).await {
                 Err(fault) if fault.code == "vm_silent" => Default::default(),
-                status => status?,
+                response => response?.move_status()?,
             };
             if let Some(cause) = status.error {
                 let cause = format!("could not mirror the volume: {cause}");
@@ -495,12 +497,8 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
             } else {
                 MoveStep::Abort
             };
-            match self
-                .backends
-                .launcher
-                .move_disk(vm, id, step, None, Vec::new())
-                .await
-            {
+            let request = VmRequest::MoveDisk(id, step, None, Vec::new());
+            match self.backends.launcher.request(vm, request).await {
                 // Such a process has never started a mirror.
                 Err(fault) if fault.code == "vmm_outdated" => {}
                 answer => drop(answer?),

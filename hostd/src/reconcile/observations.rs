@@ -5,7 +5,7 @@ use api::ids::VmId;
 use hostd_state::records::Feature;
 use hostd_state::records::vms::DEVICE_STOPPED;
 use hostd_state::{Command, VmRecord, VmReport};
-use hostd_vms::{Incidents, Launcher, rtc};
+use hostd_vms::{Incidents, Launcher, VmNotice, rtc};
 
 use super::vms::VmLoop;
 use super::{Agreed, RoundError};
@@ -15,7 +15,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     /// The reports that the VM's record lacks. The launcher limits how often a guest can cause one.
     pub(super) fn observations(&self, vm: VmId, generation: u64) -> Vec<VmReport> {
         let launcher = &self.backends.launcher;
-        let (offset, incidents) = (launcher.rtc_offset(vm), launcher.incidents(vm));
+        let details = launcher.inspect(vm);
+        let (offset, incidents) = (details.rtc_offset, details.incidents);
         self.agreed.read(|state| {
             let is_current =
                 |it: &&VmRecord| (it.host, it.generation) == (self.host, generation) && it.is_up();
@@ -26,12 +27,18 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 offset.filter(|seconds| rtc::has_moved(record.rtc_offset_seconds, *seconds));
             let mut reports = incident_reports(record, incidents);
             reports.extend(offset.map(VmReport::RtcOffset));
-            if let Some(wanted) = awaited_name(record).filter(|_| state.has(Feature::AnswerFileExpiry))
-                && let Some(name) = launcher.guest_name(vm)
-                // VMware Tools append the domain.
-                && name.split('.').next().is_some_and(|it| it.eq_ignore_ascii_case(wanted))
+            if let Some(wanted) =
+                awaited_name(record).filter(|_| state.has(Feature::AnswerFileExpiry))
             {
-                reports.push(VmReport::WindowsNamed);
+                launcher.notify(vm, VmNotice::RefreshGuestName);
+                // VMware Tools append the domain.
+                let name = details
+                    .guest_name
+                    .as_deref()
+                    .and_then(|it| it.split('.').next());
+                if name.is_some_and(|it| it.eq_ignore_ascii_case(wanted)) {
+                    reports.push(VmReport::WindowsNamed);
+                }
             }
             reports
         })

@@ -230,7 +230,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                 let lost = lost_for_long(&self.alone, &want, outcome.is_ok(), Instant::now());
                 let (volumes, launcher) = (&self.backends.volumes, &self.backends.launcher);
                 // Also before the pool counts as lost, so that the checks have a result by then.
-                let mut working = volumes.vms_with_io(pool, &|vm| launcher.process_id(vm));
+                let mut working = volumes.vms_with_io(pool, &|vm| launcher.inspect(vm).pid);
                 // Reads also succeed where writes lack a reservation or an extension.
                 let all = LazyLock::new(|| launcher.list());
                 working.retain(|vm| all.iter().any(|it| it.vm == *vm && it.disk_wait.is_none()));

@@ -23,7 +23,7 @@ use crate::storage::Overlays;
 use crate::storage::{Overlay, Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::disk_id;
-use crate::vms::{Launcher, NewOverlay, Phase, fault};
+use crate::vms::{Launcher, NewOverlay, Phase, VmRequest, fault};
 
 mod native;
 
@@ -357,7 +357,8 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
     /// of the process. So it is asked first how far it is; and as long as a request is on its way the files are locked, by itself.
     async fn take_running(&self, work: &Work) -> Result<Done, Fault> {
         let (volumes, launcher) = (&self.backends.volumes, &self.backends.launcher);
-        let devices = launcher.devices(work.vm).await?;
+        let devices = launcher.request(work.vm, VmRequest::Devices).await?;
+        let devices = devices.devices()?;
         let goes_on_in = |overlay: &Overlay| {
             let id = disk_id(overlay.volume);
             let mut devices = devices.iter();
@@ -369,7 +370,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
         });
         let wanted: Vec<Overlay> = wanted.collect();
         if !wanted.is_empty() && wanted.iter().all(goes_on_in) {
-            launcher.release(work.vm).await;
+            let _ = launcher.request(work.vm, VmRequest::Thaw).await;
             return Ok(Done::All(false));
         }
         for overlay in &wanted {

@@ -9,7 +9,7 @@ use super::vms::VmLoop;
 use super::{Agreed, RoundError};
 use crate::storage::Volumes;
 use crate::vms::BackendTypes;
-use crate::vms::Launcher;
+use crate::vms::{Launcher, VmNotice};
 
 impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     /// Has a VM's process write its state. One that an earlier daemon has asked already holds the file, and is waited for.
@@ -35,7 +35,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 report,
             })
             .await?;
-        self.backends.launcher.saved(vm);
+        self.backends.launcher.notify(vm, VmNotice::AcknowledgeSave);
         Ok(())
     }
 
@@ -60,10 +60,7 @@ async fn save(
     let to = volumes.create_state(vm, generation).await?;
     // The key must be the one whose label is now stored. Otherwise the next round retries.
     if key == volumes.key(KeyOwner::Vm(vm))? {
-        match key {
-            Some(key) => launcher.save_encrypted(vm, to, key).await,
-            None => launcher.save(vm, to).await,
-        }
+        launcher.notify(vm, VmNotice::Save(to, key));
     }
     Ok(())
 }

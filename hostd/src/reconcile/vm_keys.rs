@@ -15,7 +15,7 @@ use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::keyring::KEY_UNAVAILABLE;
 use crate::storage::{Volumes, passes};
 use crate::vms::BackendTypes;
-use crate::vms::Launcher;
+use crate::vms::{Launcher, VmNotice};
 
 /// A VM's label is checked again when any of this changes.
 #[derive(PartialEq, Eq)]
@@ -63,7 +63,9 @@ impl<A: Agreed, B: BackendTypes> Reconciler for VmKeyReconciler<A, B> {
             if checked.contains_key(&vm) {
                 continue;
             }
-            self.backends.launcher.discard_next_crash_dump(vm);
+            self.backends
+                .launcher
+                .notify(vm, VmNotice::DiscardCrashDump);
             match self.backends.volumes.refresh_vm_key(vm).await {
                 Ok(None) => drop(checked.insert(vm, check)),
                 Ok(Some(label)) => {

@@ -33,7 +33,7 @@ use crate::storage::{FirmwareFiles, Images, Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::{PlannedBoot, PlannedDisk, PlannedNic};
 use crate::vms::{
-    Launcher, OpenedBoot, OpenedVm, PlugOrder, VmPlan, VmRequest, fault, plan as vm_plan,
+    Launcher, OpenedBoot, OpenedVm, PlugOrder, VmNotice, VmPlan, VmRequest, fault, plan as vm_plan,
 };
 
 /// Wanted VMs and living children.
@@ -158,8 +158,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                     })
                     .await?;
             }
-            Step::Press(vm) => launcher.request(vm, VmRequest::PowerButton).await,
-            Step::Kill(vm) => launcher.request(vm, VmRequest::Kill).await,
+            Step::Press(vm) => launcher.notify(vm, VmNotice::PowerButton),
+            Step::Kill(vm) => launcher.kill(vm),
             Step::LetGo(vm) => {
                 let host = self.host;
                 self.agreed.report(Command::VmLetGo { vm, host }).await?;
@@ -168,7 +168,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             Step::Plug(vm, generation, plug) => self.plug(vm, generation, plug).await?,
             Step::Plugged(vm, generation, task, fault) => {
                 self.tell_plugged(vm, generation, task, fault).await?;
-                launcher.plugged(vm, task);
+                launcher.notify(vm, VmNotice::AcknowledgePlug(task));
             }
             Step::ReportDevices(vm, generation) => self.report_devices(vm, generation).await?,
             Step::Suspend(vm, generation) => self.suspend(vm, generation).await?,
@@ -195,7 +195,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     }
 
     async fn report_devices(&self, vm: VmId, generation: u64) -> Result<(), RoundError> {
-        let devices = self.backends.launcher.devices(vm).await?;
+        let response = self.backends.launcher.request(vm, VmRequest::Devices);
+        let devices = response.await?.devices()?;
         let devices = devices.into_iter().map(|device| ObservedDevice {
             key: device.kind.key(&device.id),
             removable: device.removable,
@@ -238,9 +239,11 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
 
     /// Looks first: an earlier daemon may have begun it, and the process has done it meanwhile.
     async fn plug(&self, vm: VmId, generation: u64, plug: Plug) -> Result<(), RoundError> {
+        let task = plug.task;
+        let begin = |order: PlugOrder| VmNotice::Plug(task, Box::new(order));
         if let PlugDevice::Memory { .. } | PlugDevice::Vcpus { .. } = plug.device {
             match self.resized_plug(vm, &plug.device) {
-                Ok(order) => self.backends.launcher.plug(vm, plug.task, order).await,
+                Ok(order) => self.backends.launcher.notify(vm, begin(order)),
                 Err(fault) => {
                     self.tell_plugged(vm, generation, plug.task, Some(fault))
                         .await?;
@@ -273,7 +276,8 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         };
         let (kind, id) =
             name.ok_or_else(|| fault("invalid", "the VM's NIC has no address", "update the VM"))?;
-        let devices = self.backends.launcher.devices(vm).await?;
+        let response = self.backends.launcher.request(vm, VmRequest::Devices);
+        let devices = response.await?.devices()?;
         let is_it = |device: &&Device| device.kind == kind && device.id == id;
         let order = match (plug.how, devices.iter().find(is_it)) {
             // What is not there comes with its limits, if it comes.
@@ -296,7 +300,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             }),
         };
         match order {
-            Ok(order) => self.backends.launcher.plug(vm, plug.task, order).await,
+            Ok(order) => self.backends.launcher.notify(vm, begin(order)),
             Err(fault) => self.tell_plugged(vm, generation, plug.task, fault).await?,
         }
         Ok(())

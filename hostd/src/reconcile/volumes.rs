@@ -23,7 +23,7 @@ use crate::storage::error::LOCKED;
 use crate::storage::pools::{Pools, VOLUME_CHANGED};
 use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, Volumes, passes};
 use crate::vms::BackendTypes;
-use crate::vms::{Launcher, fault};
+use crate::vms::{Launcher, VmRequest, fault};
 
 /// How often the progress of filling a volume is told.
 const TELL: Duration = Duration::from_secs(1);
@@ -379,7 +379,8 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
             return Ok(false);
         }
         for (vm, _) in users {
-            self.backends.launcher.grow_disk(vm, volume, bytes).await?;
+            let grow = VmRequest::GrowDisk(volume, bytes);
+            self.backends.launcher.request(vm, grow).await?;
         }
         if is_locked {
             // The VM may have stopped meanwhile, or another host may hold the lock.

@@ -34,8 +34,8 @@ use hostd::vms::VmProcesses;
 use hostd::vms::launch::UID_FIRST;
 use hostd::vms::plan::{Headroom, Linked, PlannedBoot, PlannedDisk, disk_id};
 use hostd::vms::{
-    Launcher, NewOverlay, OpenedBoot, OpenedDisk, OpenedVm, Phase, PlugOrder, Supervisors, VmPlan,
-    VmRequest,
+    Launcher, NewOverlay, OpenedBoot, OpenedDisk, OpenedVm, Phase, PlugOrder, Supervisors,
+    VmNotice, VmPlan, VmRequest,
 };
 use hostd_state::Fault;
 use hostd_state::records::volumes::ImagePart;
@@ -175,13 +175,13 @@ async fn reaches(supervisors: &Supervisors, vm: VmId, wanted: impl Fn(&Phase) ->
 async fn plugged(supervisors: &Supervisors, vm: VmId, order: PlugOrder) -> Result<(), Fault> {
     let task = TaskId::mint();
     let mut changed = supervisors.changed();
-    supervisors.plug(vm, task, order).await;
+    supervisors.notify(vm, VmNotice::Plug(task, Box::new(order)));
     loop {
         let list = supervisors.list();
         let have = list.iter().find(|have| have.vm == vm).unwrap();
         if let Some(Some(outcome)) = have.plugs.get(&task) {
             let outcome = outcome.clone();
-            supervisors.plugged(vm, task);
+            supervisors.notify(vm, VmNotice::AcknowledgePlug(task));
             return outcome;
         }
         tokio::time::timeout(Duration::from_secs(60), changed.changed())
@@ -241,21 +241,24 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
 
     // Its disk grows under it, once its volume has.
     let early = supervisors
-        .grow_disk(vm, volume, 2 << 20)
+        .request(vm, VmRequest::GrowDisk(volume, 2 << 20))
         .await
         .unwrap_err();
     assert_eq!(early.code, "disk_not_grown");
     pool.grow(volume, 2 << 20).await.unwrap();
-    supervisors.grow_disk(vm, volume, 2 << 20).await.unwrap();
+    supervisors
+        .request(vm, VmRequest::GrowDisk(volume, 2 << 20))
+        .await
+        .unwrap();
     assert!(
         supervisors
-            .grow_disk(vm, VolumeId::mint(), 2 << 20)
+            .request(vm, VmRequest::GrowDisk(VolumeId::mint(), 2 << 20))
             .await
             .is_err()
     );
     // A VM without a process has nobody to tell.
     supervisors
-        .grow_disk(VmId::mint(), volume, 2 << 20)
+        .request(VmId::mint(), VmRequest::GrowDisk(volume, 2 << 20))
         .await
         .unwrap();
 
@@ -386,7 +389,10 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     let file = pool.open(late, false).await.unwrap();
     let order = PlugOrder::AddDisk(disk, file.into());
     assert_eq!(plugged(&supervisors, vm, order).await, Ok(()));
-    supervisors.grow_disk(vm, late, 1 << 20).await.unwrap();
+    supervisors
+        .request(vm, VmRequest::GrowDisk(late, 1 << 20))
+        .await
+        .unwrap();
     // So does a processor, and with it a larger share of the host's; a third does not.
     for (count, done) in [(2, true), (3, false)] {
         let order = PlugOrder::Vcpus(count);
@@ -416,9 +422,15 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         pause: false,
         freeze: true,
     };
-    let taken = supervisors.capture(vm, new, how, async { Ok(()) });
-    assert_eq!(taken.await, Ok(false));
-    let devices = supervisors.devices(vm).await.unwrap();
+    let snapshot = VmRequest::Snapshot(new, how, Box::pin(async { Ok(()) }));
+    let taken = supervisors.request(vm, snapshot).await.unwrap();
+    assert_eq!(taken.quiesced(), Ok(false));
+    let devices = supervisors
+        .request(vm, VmRequest::Devices)
+        .await
+        .unwrap()
+        .devices()
+        .unwrap();
     for overlay in overlays {
         let id = disk_id(overlay.volume);
         let device = devices.iter().find(|device| device.id == id).unwrap();
@@ -466,7 +478,10 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     assert_eq!(plugged(&supervisors, vm, order).await, Ok(()));
     let header = fs::read(folder.path().join(format!("data/volumes/{clone}.qcow2"))).unwrap();
     assert_eq!(header[24..32], (3_u64 << 20).to_be_bytes());
-    supervisors.grow_disk(vm, clone, 8 << 40).await.unwrap();
+    supervisors
+        .request(vm, VmRequest::GrowDisk(clone, 8 << 40))
+        .await
+        .unwrap();
     let busy = pool.remove_base(image).await.unwrap_err();
     assert_eq!(busy.code, "volume_in_use");
     let gone = plugged(&supervisors, vm, remove(clone, true)).await;
@@ -489,7 +504,12 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     assert_eq!(heir.pid(vm), Some(pid));
     assert_eq!(heir.forget(vm).await.unwrap_err().code, "still_running");
     // With the disk that came meanwhile, which can go again.
-    let devices = heir.devices(vm).await.unwrap();
+    let devices = heir
+        .request(vm, VmRequest::Devices)
+        .await
+        .unwrap()
+        .devices()
+        .unwrap();
     let removable = |device: &&Device| device.removable;
     let came: Vec<_> = devices
         .iter()
@@ -503,7 +523,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     );
     assert_eq!(plugged(&heir, vm, remove(late, true)).await, Ok(()));
     drop(pool.open(late, false).await.unwrap());
-    heir.request(vm, VmRequest::Kill).await;
+    heir.kill(vm);
     let ended = reaches(&heir, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     assert_eq!(ended, Phase::Ended(VmExit::Stopped));
     heir.forget(vm).await.unwrap();
@@ -647,7 +667,7 @@ async fn firmware_runs_inside_the_walls_and_its_variables_stay() {
         "nobody else writes them"
     );
 
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     pool.firmware(vm, false).await.unwrap();
     assert_ne!(fs::read(&variables).unwrap(), fresh);

@@ -34,7 +34,7 @@ use api::volumes::{Cloning, VolumeCreate, VolumePhase, VolumeUpdate};
 use hostd::fake::{self, FakeBackends};
 use hostd::reconcile::{Agreed, once};
 use hostd::storage::{Images, Stored, Volumes};
-use hostd::vms::{Launcher, LocalVm, Phase};
+use hostd::vms::{Launcher, LocalVm, Phase, VmRequest};
 use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, Fault, State};
 use tokio::sync::watch;
@@ -616,7 +616,7 @@ async fn a_disc_is_put_into_a_vm_that_runs_and_taken_out() {
     });
     world.start();
     world.settle().await;
-    let media = || world.hands.launcher.media(world.vm);
+    let media = || world.hands.launcher.inspect(world.vm).media;
     assert_eq!(media(), Some(vec![None, None]));
     for image in [Some(iso), None] {
         let spec = CdromSpec {
@@ -681,7 +681,12 @@ async fn devices_come_and_go_while_a_vm_runs() {
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!(macs(), [cold, late]);
-    let devices = launcher.devices(world.vm).await.unwrap();
+    let devices = launcher
+        .request(world.vm, VmRequest::Devices)
+        .await
+        .unwrap()
+        .devices()
+        .unwrap();
     let removable: Vec<_> = devices.iter().map(|device| device.removable).collect();
     assert_eq!(removable, [false, false, true]);
 
@@ -768,7 +773,16 @@ async fn devices_come_and_go_while_a_vm_runs() {
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!(world.phase(), VmPhase::Running);
     assert_eq!(macs(), [cold]);
-    assert_eq!(launcher.devices(world.vm).await.unwrap().len(), 2);
+    assert_eq!(
+        launcher
+            .request(world.vm, VmRequest::Devices)
+            .await
+            .unwrap()
+            .devices()
+            .unwrap()
+            .len(),
+        2
+    );
 }
 
 #[tokio::test]

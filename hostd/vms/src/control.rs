@@ -18,9 +18,7 @@ use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixSocket, UnixStream};
 use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
-use vmm::control::{
-    Answer, DESCRIPTORS_MAX, Event, Message, Operation, Outcome, Refusal, Reply, Request,
-};
+use vmm::control::{Answer, DESCRIPTORS_MAX, Message, Operation, Outcome, Refusal, Reply, Request};
 
 /// The longest line accepted from a VM process. Each disk has about 1 KiB of counters.
 const LINE_MAX_BYTES: usize = 256 * 1024;
@@ -186,25 +184,7 @@ pub(crate) async fn reply(mut control: Control, asked: u64) -> Result<Answer, Co
                     Outcome::Error(refusal) => Err(ControlError::Refused(refusal)),
                 };
             }
-            Message::Reply(_)
-            | Message::Event(
-                Event::Running
-                | Event::Paused
-                | Event::Resumed
-                | Event::GuestPanicked
-                | Event::GuestCrashed { .. }
-                | Event::TpmFailed { .. }
-                | Event::FolderFailed { .. }
-                | Event::NoRoom
-                | Event::DiskFails { .. }
-                | Event::RoomFound
-                | Event::LeaseOver
-                | Event::Migration { .. }
-                | Event::LeaseExtended
-                | Event::RtcChanged { .. }
-                | Event::StoppedDevices { .. }
-                | Event::Exiting { .. },
-            ) => {}
+            Message::Reply(_) | Message::Event(_) => {}
         }
     }
 }

@@ -2,20 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
-use std::path::Path;
+use std::os::fd::{AsFd, BorrowedFd, RawFd};
 
 use api::ids::VolumeId;
-use api::vms::DISKS_MAX;
 use hostd_state::Fault;
-use hostd_sys::report::chain;
 use vmm::config::{OnDemandConfig, VmmConfig};
-use vmm::control::{Answer, Operation};
-use vmm::disk::on_demand::{CopyId, Progress};
+use vmm::control::Operation;
+use vmm::disk::on_demand::CopyId;
 
-use crate::control::{ASK_TIMEOUT, ask, ask_with};
 use crate::plan::disk_id;
-use crate::refusals::shortened;
 use crate::{OpenedDisk, PlannedDisk, fault};
 
 /// The code of [`map_lost`].
@@ -48,46 +43,19 @@ pub(crate) fn configure(config: &mut VmmConfig, maps: &BTreeMap<VolumeId, RawFd>
     }
 }
 
-/// The request that hot-plugs an incomplete disk, and its descriptors.
+/// The request that hot-plugs a disk, and its descriptors. An incomplete disk has a presence map.
 pub(crate) fn add_disk<'a>(
     disk: &PlannedDisk,
     opened: &'a OpenedDisk,
-    map: &'a File,
+    map: Option<&'a File>,
 ) -> (Operation, Vec<BorrowedFd<'a>>) {
     let mut config = disk.config(0, &vec![0; opened.below.len()]);
     config.key = opened.key.clone();
-    config.on_demand = Some(OnDemandConfig {
+    config.on_demand = map.map(|_| OnDemandConfig {
         map_fd: 0,
         copy_id: copy_id(disk.volume),
     });
     let files = [&opened.volume].into_iter().chain(&opened.below);
-    let fds = files.chain([map]).map(AsFd::as_fd).collect();
+    let fds = files.chain(map).map(AsFd::as_fd).collect();
     (Operation::AddDisk(config), fds)
-}
-
-fn silent(cause: String) -> Fault {
-    fault("vm_silent", cause, "the host retries automatically")
-}
-
-pub(crate) async fn progress(control: &Path) -> Result<Vec<Progress>, Fault> {
-    let bounded = |progress: Progress| Progress {
-        error: progress.error.as_deref().map(shortened),
-        ..progress
-    };
-    match ask(control, Operation::CopyProgress).await {
-        Ok(Answer::CopyProgress { copies }) => {
-            Ok(copies.into_iter().take(DISKS_MAX).map(bounded).collect())
-        }
-        Ok(_) => Err(silent("the VMM sent an invalid answer".to_owned())),
-        Err(error) => Err(silent(shortened(&chain(&error)))),
-    }
-}
-
-pub(crate) async fn attach(control: &Path, volume: VolumeId, socket: OwnedFd) -> Result<(), Fault> {
-    let copy_id = copy_id(volume);
-    let operation = Operation::AttachCopySource { copy_id };
-    match ask_with(control, operation, &[socket.as_fd()], ASK_TIMEOUT).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(silent(shortened(&chain(&error)))),
-    }
 }

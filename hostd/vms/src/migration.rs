@@ -115,7 +115,7 @@ pub trait Migrator: Send + Sync + 'static {
     fn status(&self, vm: VmId) -> Option<MigrationStatus>;
 
     /// Cancels sending. The status becomes `Failed` once the source has its locks back and runs.
-    /// Idempotent. To cancel receiving, kill the destination with `VmRequest::Kill`.
+    /// Idempotent. To cancel receiving, kill the destination with `Launcher::kill`.
     fn abort(&self, vm: VmId) -> impl Future<Output = Result<(), Fault>> + Send;
 
     /// Resumes a received VM with a lease until the given time. The status becomes `Resumed` once

@@ -1,14 +1,28 @@
-//! What a VM process refuses, as it is told to who wanted it. Its words are not trusted.
+//! Turns the errors of a VM process into faults. The process's messages are not trusted.
 
 use hostd_state::Fault;
+use hostd_sys::report::chain;
 use vmm::control::{Refusal, RefusalCode};
 
-use super::fault;
+use crate::control::ControlError;
+use crate::fault;
 
 /// The longest message taken over from a VM process, in characters.
 const MESSAGE_MAX: usize = 500;
+/// The hint of a fault after which the reconciler tries again.
+pub(super) const RETRIED: &str = "the host retries automatically";
 
-/// A device did not come, or go, or change.
+/// The process has given no usable answer.
+pub(super) fn silent(cause: &str) -> Fault {
+    fault("vm_silent", shortened(cause), RETRIED)
+}
+
+/// The process has refused, or cannot parse the request.
+pub(super) fn refused(refusal: &Refusal, code: &str, next: &str) -> Fault {
+    outdated(refusal).unwrap_or_else(|| fault(code, shortened(&refusal.message), next))
+}
+
+/// A device was not added, removed or changed.
 pub(super) fn plug_fault(refusal: &Refusal) -> Fault {
     let (code, next) = match refusal.code {
         RefusalCode::NoSlot => (
@@ -20,36 +34,36 @@ pub(super) fn plug_fault(refusal: &Refusal) -> Fault {
             "guest_silent",
             "check whether the guest is using the resource, or stop the VM first; device removal can be forced",
         ),
-        RefusalCode::Malformed
-        | RefusalCode::WrongState
-        | RefusalCode::Failed
-        | RefusalCode::Exists
-        | RefusalCode::Unsavable
-        | RefusalCode::NotFound => ("not_plugged", "check the host's log, then try again"),
+        _ => ("not_plugged", "check the host's log, then try again"),
     };
-    fault(code, shortened(&refusal.message), next)
+    refused(refusal, code, next)
 }
 
-/// Its state was not written.
+/// The VM's state was not saved.
 pub(super) fn save_fault(refusal: &Refusal) -> Fault {
     let (code, next) = match refusal.code {
         RefusalCode::Unsavable => (
             "not_savable",
             "stop the VM and remove that device, or shut the VM down instead",
         ),
-        RefusalCode::NoSlot
-        | RefusalCode::NotRemovable
-        | RefusalCode::GuestSilent
-        | RefusalCode::Malformed
-        | RefusalCode::WrongState
-        | RefusalCode::Failed
-        | RefusalCode::Exists
-        | RefusalCode::NotFound => (
+        _ => (
             "not_suspended",
             "check that the host's disk has enough free space for the VM's memory, then try again",
         ),
     };
-    fault(code, shortened(&refusal.message), next)
+    refused(refusal, code, next)
+}
+
+/// A step of a move or merge has failed. After `vm_silent` the step can be repeated.
+pub(super) fn step_fault(error: ControlError, code: &str, next: &str) -> Fault {
+    match error {
+        // The process is busy, for example with a memory dump.
+        ControlError::Refused(refusal) if refusal.code == RefusalCode::WrongState => {
+            refused(&refusal, "vm_silent", next)
+        }
+        ControlError::Refused(refusal) => refused(&refusal, code, next),
+        error => fault("vm_silent", chain(&error), next),
+    }
 }
 
 /// The fault for a request that the process cannot parse. A process can outlive several live
@@ -64,7 +78,7 @@ pub(super) fn outdated(refusal: &Refusal) -> Option<Fault> {
     })
 }
 
-/// What it says, without what would harm a terminal.
+/// Bounds a message, and removes the characters that could control a terminal.
 pub(super) fn shortened(text: &str) -> String {
     text.chars()
         .filter(|c| !c.is_control())

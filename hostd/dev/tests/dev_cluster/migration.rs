@@ -8,7 +8,7 @@ use api::client::Client;
 use api::ids::{TaskId, VmId, VolumeId};
 use api::migration::{EvacuationMethod, MigrationPhase};
 use api::tasks::TaskPhase;
-use hostd::vms::{Launcher as _, MigrationStatus, Migrator as _, VmRequest};
+use hostd::vms::{Launcher as _, MigrationStatus, Migrator as _};
 use hostd_dev::DevCluster;
 use hostd_fake::{FakeLauncher, MigrationHold};
 use hostd_testing::retry;
@@ -143,7 +143,7 @@ async fn a_paused_source_resumes_after_a_cancellation_or_a_killed_destination() 
         assert!(it.hosts.iter().all(|host| !host.executes(it.vm)));
         match cancel {
             true => drop(it.api.vm_migrate_cancel("web").await?),
-            false => it.hosts[1].request(it.vm, VmRequest::Kill).await,
+            false => it.hosts[1].kill(it.vm),
         }
         it.settles_on(0).await?;
         let tasks = it.api.task_list(None).await?.items;

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use api::client::Client;
 use api::ids::VolumeId;
 use api::vms::Vm;
-use hostd::vms::{Launcher as _, VmRequest};
+use hostd::vms::Launcher as _;
 use hostd_dev::DevCluster;
 use hostd_fake::FakeLauncher;
 use hostd_testing::retry;
@@ -222,7 +222,7 @@ impl Site for DevSite {
                 host.stop();
                 // This releases the processes' file locks, as an NFS server would.
                 for process in launcher.list() {
-                    launcher.request(process.vm, VmRequest::Kill).await;
+                    launcher.kill(process.vm);
                     let forgotten = launcher.forget(process.vm).await;
                     ensure!(forgotten.is_ok(), "{forgotten:?}");
                 }

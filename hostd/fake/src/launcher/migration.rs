@@ -118,7 +118,7 @@ impl FakeLauncher {
                 }
             });
         });
-        self.tell();
+        self.signal_change();
     }
 }
 
@@ -160,7 +160,7 @@ impl Transfer {
     fn update(&self, change: impl FnOnce(&mut Process)) -> io::Result<()> {
         self.with(|process, _| change(process))?;
         if let Some(shared) = self.shared.upgrade() {
-            FakeLauncher { shared }.tell();
+            FakeLauncher { shared }.signal_change();
         }
         Ok(())
     }
@@ -341,7 +341,7 @@ impl Migrator for FakeLauncher {
             }
             process.set_migration_status(MigrationStatus::aborted());
         }
-        self.tell();
+        self.signal_change();
         Ok(())
     }
 

@@ -28,7 +28,7 @@ use crate::storage::convert::Converter;
 use crate::storage::error::{LOCKED, StorageError};
 use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, PointInTime};
 use crate::storage::pools::HostVolumes;
-use crate::vms::{Launcher, PointInTimeOrder};
+use crate::vms::{Launcher, PointInTimeOrder, VmRequest};
 
 /// A request for a point in time.
 #[derive(Debug, Clone)]
@@ -44,7 +44,7 @@ pub struct Request {
     pub since: Option<Checkpoint>,
 }
 
-/// [`Launcher::point_in_time`] of this host's launcher.
+/// Sends [`VmRequest::PointInTime`] through this host's launcher.
 type Take =
     dyn Fn(VmId, PointInTimeOrder) -> BoxFuture<'static, Result<Taken, Fault>> + Send + Sync;
 
@@ -118,9 +118,10 @@ impl PointsInTime {
             take: Box::new(move |vm, order| {
                 let launcher = launcher.clone();
                 Box::pin(async move {
+                    let response = launcher.request(vm, VmRequest::PointInTime(order)).await?;
                     Ok(Taken {
-                        quiesced: launcher.point_in_time(vm, order).await?,
-                        freeze_failed: launcher.incidents(vm).freeze_failed,
+                        quiesced: response.quiesced()?,
+                        freeze_failed: launcher.inspect(vm).incidents.freeze_failed,
                     })
                 })
             }),

@@ -21,7 +21,7 @@ use crate::reconcile::{Agreed, RoundError};
 use crate::storage::transfer::VmFilesPart;
 use crate::storage::{FirmwareFiles, TpmState, Volumes};
 use crate::vms::BackendTypes;
-use crate::vms::Launcher;
+use crate::vms::{Launcher, VmRequest};
 
 impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
     /// Encrypts the state if the move encrypts the volume, before a copy of it is made.
@@ -69,7 +69,8 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         // Without the key, the files could not be reopened.
         self.backends.volumes.key(KeyOwner::Vm(vm))?;
         while self.is_valid(id, moving) {
-            match self.backends.launcher.close_firmware(vm).await {
+            let closed = self.backends.launcher.request(vm, VmRequest::CloseFirmware);
+            match closed.await.map(drop) {
                 Err(fault) if fault.code == "vm_silent" => sleep(RETRY).await,
                 closed => return closed,
             }
@@ -80,18 +81,19 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
     /// Does nothing unless the VM's current process may have closed its state.
     pub(super) async fn reopen_firmware(&self, vm: Option<VmId>) -> Result<(), Fault> {
         let launcher = &self.backends.launcher;
-        let vm = vm.filter(|vm| launcher.may_have_closed_firmware(*vm));
+        let vm = vm.filter(|vm| launcher.inspect(*vm).may_have_closed_firmware);
         let vm = self.agreed.read(|state| state.vm(vm?).cloned());
         let Some(vm) = vm.filter(|vm| self.process(vm.id) == Some(vm.generation)) else {
             return Ok(());
         };
         // Settles any earlier request whose answer was lost.
-        match launcher.close_firmware(vm.id).await {
-            Err(_) if !launcher.may_have_closed_firmware(vm.id) => return Ok(()),
+        match launcher.request(vm.id, VmRequest::CloseFirmware).await {
+            Err(_) if !launcher.inspect(vm.id).may_have_closed_firmware => return Ok(()),
             closed => closed?,
-        }
+        };
         let (variables, tpm) = self.open_files(&vm).await?;
-        launcher.open_firmware(vm.id, variables, tpm).await
+        let open = VmRequest::OpenFirmware(variables, tpm);
+        launcher.request(vm.id, open).await.map(drop)
     }
 
     /// Shortens the guest's wait. The next step of the move repeats it after an error.

@@ -8,7 +8,7 @@ use super::{Agreed, SnapshotLoop, Work, size};
 use crate::storage::Overlays;
 use crate::storage::driver::Snapshot;
 use crate::vms::BackendTypes;
-use crate::vms::{Capture, Launcher, NewOverlay};
+use crate::vms::{Capture, Launcher, NewOverlay, VmRequest};
 
 impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
     fn native_snapshots(&self, work: &Work) -> Vec<Snapshot> {
@@ -93,9 +93,8 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             }
             Ok(())
         };
-        self.backends
-            .launcher
-            .capture(work.vm, overlays, how, take)
-            .await
+        let request = VmRequest::Snapshot(overlays, how, Box::pin(take));
+        let response = self.backends.launcher.request(work.vm, request);
+        response.await?.quiesced()
     }
 }

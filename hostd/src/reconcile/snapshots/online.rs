@@ -17,7 +17,7 @@ use crate::storage::Overlays;
 use crate::storage::{Overlay, Volumes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::planned_disk;
-use crate::vms::{Launcher, fault};
+use crate::vms::{Launcher, VmRequest, fault};
 
 /// The interval at which a merge is checked.
 pub(super) const POLL: Duration = Duration::from_millis(250);
@@ -91,10 +91,9 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
 
     /// `unopened` is the part of the deletion that concerns no file of the VM's process.
     async fn advance(&self, merges: &[ChainMerge], unopened: &Work) -> Result<Done, Fault> {
-        let (vm, launcher) = (unopened.vm, &self.backends.launcher);
-        let mut copying = Vec::new();
+        let (vm, mut copying) = (unopened.vm, Vec::new());
         for merge in merges {
-            let ask = |step, target| launcher.merge_disk(vm, merge.volume, step, target);
+            let ask = |step, target| self.merge_step(vm, merge, step, target);
             match ask(MergeStep::Status, None).await? {
                 MergeState::Idle { files } if files >= merge.files => {
                     let volumes = &self.backends.volumes;
@@ -117,9 +116,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
         }
         self.change(unopened).await?;
         for merge in merges {
-            let state = launcher
-                .merge_disk(vm, merge.volume, MergeStep::Commit, None)
-                .await?;
+            let state = self.merge_step(vm, merge, MergeStep::Commit, None).await?;
             if !merge.is_irrevocable(&state) {
                 return Ok(Done::NotYet("the merge was interrupted".to_owned()));
             }
@@ -129,11 +126,23 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
 
     /// Aborts the merges, and returns whether every disk still has its old chain.
     async fn abort(&self, vm: VmId, merges: &[ChainMerge]) -> Result<bool, Fault> {
-        let (launcher, mut unchanged) = (&self.backends.launcher, true);
+        let mut unchanged = true;
         for merge in merges {
-            let state = launcher.merge_disk(vm, merge.volume, MergeStep::Abort, None);
+            let state = self.merge_step(vm, merge, MergeStep::Abort, None);
             unchanged &= !merge.is_irrevocable(&state.await?);
         }
         Ok(unchanged)
+    }
+
+    async fn merge_step(
+        &self,
+        vm: VmId,
+        merge: &ChainMerge,
+        step: MergeStep,
+        target: Option<std::fs::File>,
+    ) -> Result<MergeState, Fault> {
+        let request = VmRequest::MergeDisk(merge.volume, step, target);
+        let response = self.backends.launcher.request(vm, request).await?;
+        response.merge_state()
     }
 }

@@ -28,7 +28,7 @@ use crate::reconcile::settled::Settled;
 use crate::reconcile::{Agreed, IDLE, RoundError};
 use crate::storage::passes;
 use crate::vms::BackendTypes;
-use crate::vms::{Launcher, LocalVm};
+use crate::vms::{Launcher, LocalVm, VmNotice};
 use crate::workers::Workers;
 
 /// The pause between rounds while a VM waits for something that causes no event.
@@ -224,7 +224,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             steps.extend(reports.map(|it| Step::Report(vm, generation, it)));
         }
         for (vm, generation) in self.agreed.read(|state| state.agents_unheard(self.host)) {
-            if self.backends.launcher.agent_answers(vm, generation) {
+            if self.backends.launcher.inspect(vm).agent_answered_in == Some(generation) {
                 steps.push(Step::Report(vm, generation, VmReport::AgentAnswered));
             }
         }
@@ -264,13 +264,14 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
     /// Applies the disks' shares of pool limits and the guestinfo, and removes the logs of VMs that
     /// have left.
     fn upkeep(&self, want: &[WantedVm], have: &[LocalVm], swept: &Settled<Vec<VmId>>) {
+        let launcher = &self.backends.launcher;
         for (vm, volume, limits) in self.agreed.read(|state| state.shares(self.host)) {
-            self.backends.launcher.limit_disk(vm, volume, limits);
+            launcher.notify(vm, VmNotice::LimitDisk(volume, limits));
         }
         self.agreed.read(|state| {
             let here = want.iter().filter_map(|it| state.vm(it.vm));
             for vm in here.filter(|vm| vm.has_tools()) {
-                self.backends.launcher.set_guestinfo(vm.id, &vm.tools);
+                launcher.notify(vm.id, VmNotice::SetGuestinfo(&vm.tools));
             }
         });
         let is_here = |vm| {

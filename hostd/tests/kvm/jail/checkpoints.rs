@@ -3,12 +3,19 @@
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 
-use hostd::vms::PointInTimeOrder;
+use hostd::vms::{PointInTimeOrder, VmResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use vmm::disk::checkpoints::{ClosedLogs, FileStamp, NewCheckpoint};
 use vmm::disk::point_in_time::{Client, PointInTimeConfig};
 
 use super::*;
+
+async fn checkpoints(supervisors: &Supervisors, vm: VmId) -> Option<ClosedLogs> {
+    match supervisors.request(vm, VmRequest::Checkpoints).await {
+        Ok(VmResponse::Checkpoints(logs)) => logs,
+        other => unreachable!("{other:?}"),
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_survive_a_live_upgrade_and_a_stop_but_not_a_crash() {
@@ -51,13 +58,14 @@ async fn checkpoints_survive_a_live_upgrade_and_a_stop_but_not_a_crash() {
             scratch: tempfile::tempfile().unwrap(),
             quiesce: number == 1,
         };
-        let quiesced = supervisors.point_in_time(vm, order).await.unwrap();
+        let taken = supervisors.request(vm, VmRequest::PointInTime(order));
+        let quiesced = taken.await.unwrap().quiesced().unwrap();
         assert!(!quiesced, "the guest has no agent");
         Client::new(ours, 1).unwrap()
     };
     let logs_at_end = async || {
         reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
-        let logs = supervisors.checkpoints(vm);
+        let logs = checkpoints(&supervisors, vm).await;
         supervisors.forget(vm).await.unwrap();
         logs
     };
@@ -72,9 +80,16 @@ async fn checkpoints_survive_a_live_upgrade_and_a_stop_but_not_a_crash() {
     reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
 
     file.set_len(2 << 20).unwrap();
-    supervisors.grow_disk(vm, volume, 2 << 20).await.unwrap();
-    assert_eq!(supervisors.checkpoints(vm), None, "the VM is running");
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors
+        .request(vm, VmRequest::GrowDisk(volume, 2 << 20))
+        .await
+        .unwrap();
+    assert_eq!(
+        checkpoints(&supervisors, vm).await,
+        None,
+        "the VM is running"
+    );
+    supervisors.kill(vm);
     let logs = logs_at_end().await.unwrap();
     assert_eq!(logs[&disk_id(volume)].file, FileStamp::of(&file).unwrap());
 

@@ -50,8 +50,11 @@ async fn until_move(
 ) {
     let deadline = Instant::now() + Duration::from_secs(240);
     loop {
-        let asked = supervisors.move_disk(vm, volume, MoveStep::Status, None, Vec::new());
-        let progress = asked.await.unwrap();
+        let asked = supervisors.request(
+            vm,
+            VmRequest::MoveDisk(volume, MoveStep::Status, None, Vec::new()),
+        );
+        let progress = asked.await.unwrap().move_status().unwrap();
         if holds(&progress) {
             return;
         }
@@ -95,10 +98,13 @@ async fn moving_a_huge_block_device_stays_within_the_memory_limit() {
         MoveStep::StartRekeyed { files: 1 },
         Key::generate().unwrap(),
     );
-    let started = supervisors.move_disk(vm, volume, start, Some(key), vec![sparse()]);
+    let started = supervisors.request(
+        vm,
+        VmRequest::MoveDisk(volume, start, Some(key), vec![sparse()]),
+    );
     started.await.unwrap();
     until_move(&supervisors, vm, volume, |it| it.bytes_total == 32 << 40).await;
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     let end = reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     assert_eq!(end, Phase::Ended(VmExit::Stopped));
     supervisors.forget(vm).await.unwrap();
@@ -127,10 +133,13 @@ async fn a_live_upgrade_keeps_the_keys_of_a_moved_and_a_hot_plugged_disk() {
         MoveStep::StartRekeyed { files: 1 },
         vec![blank(&path("moved"))],
     );
-    let started = supervisors.move_disk(vm, moved, start, new_key(), files);
+    let started = supervisors.request(vm, VmRequest::MoveDisk(moved, start, new_key(), files));
     started.await.unwrap();
     until_move(&supervisors, vm, moved, |it| it.synchronized).await;
-    let committed = supervisors.move_disk(vm, moved, MoveStep::Commit, None, Vec::new());
+    let committed = supervisors.request(
+        vm,
+        VmRequest::MoveDisk(moved, MoveStep::Commit, None, Vec::new()),
+    );
     committed.await.unwrap();
     assert!(has_marker(&path("plain")) && !has_marker(&path("moved")));
     open(&path("plain")).set_len(0).unwrap();
@@ -156,14 +165,17 @@ async fn a_live_upgrade_keeps_the_keys_of_a_moved_and_a_hot_plugged_disk() {
         scratch: tempfile::tempfile().unwrap(),
         quiesce: false,
     };
-    supervisors.point_in_time(vm, order).await.unwrap();
+    supervisors
+        .request(vm, VmRequest::PointInTime(order))
+        .await
+        .unwrap();
     let backup = Client::new(ours, 2).unwrap();
     for disk in 0..2 {
         let mut bytes = vec![0; MARKER.len()];
         backup.read_at(disk, OFFSET, &mut bytes).unwrap();
         assert_eq!(bytes, MARKER.as_bytes(), "disk {disk}");
     }
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     supervisors.forget(vm).await.unwrap();
 }
@@ -193,10 +205,7 @@ async fn encrypted_saved_memory_hides_a_marker_that_the_resumed_guest_has() {
         supervisors.launch(plan.clone(), opened).await.unwrap();
         reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
         let to = File::create_new(path(name)).unwrap();
-        match resumes {
-            true => supervisors.save(vm, to).await,
-            false => supervisors.save_encrypted(vm, to, key.clone()).await,
-        }
+        supervisors.notify(vm, VmNotice::Save(to, (!resumes).then(|| key.clone())));
         reaches(&supervisors, vm, |it| {
             *it == Phase::Ended(VmExit::Suspended)
         })

@@ -137,7 +137,7 @@ async fn a_folder_is_served_behind_walls_to_several_vms_and_kept() {
     let all = supervisors.list();
     assert!(all.iter().all(|vm| vm.phase == Phase::Running), "{all:?}");
     for vm in [reader, writer] {
-        supervisors.request(vm, VmRequest::Kill).await;
+        supervisors.kill(vm);
         reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
         supervisors.forget(vm).await.unwrap();
     }

@@ -53,11 +53,14 @@ async fn a_vm_process_that_wakes_up_after_its_lease_does_not_go_on() {
     past(now_ms() + 500).await;
     assert_eq!(exits().await, after, "its guest went on");
 
-    supervisors.extend(vm, now_ms() + 600_000).await;
+    supervisors
+        .request(vm, VmRequest::ExtendLease(now_ms() + 600_000))
+        .await
+        .unwrap();
     let deadline = now_ms() + 60_000;
     while exits().await == after {
         assert!(now_ms() < deadline, "its guest does not go on");
     }
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
 }

@@ -32,10 +32,10 @@ async fn disconnected(control: &Path) -> Vec<bool> {
 
 async fn change(supervisors: &Supervisors, vm: VmId, order: PlugOrder) {
     let (task, mut changed) = (TaskId::mint(), supervisors.changed());
-    supervisors.plug(vm, task, order).await;
+    supervisors.notify(vm, VmNotice::Plug(task, Box::new(order)));
     loop {
         if let Some(outcome) = supervisors.list()[0].plugs[&task].clone() {
-            supervisors.plugged(vm, task);
+            supervisors.notify(vm, VmNotice::AcknowledgePlug(task));
             return outcome.unwrap();
         }
         changed.changed().await.unwrap();
@@ -78,7 +78,7 @@ async fn the_nics_of_a_process_follow_the_link_states_of_the_record() {
     supervisors.renew(vm).await.unwrap();
     assert_eq!(disconnected(&control).await, [false, true]);
 
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     reaches(&supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     supervisors.forget(vm).await.unwrap();
 }

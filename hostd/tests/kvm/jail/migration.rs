@@ -27,7 +27,7 @@ async fn awaits(supervisors: &Supervisors, vm: VmId, wanted: impl Fn(&MigrationS
 }
 
 async fn remove(supervisors: &Supervisors, vm: VmId) {
-    supervisors.request(vm, VmRequest::Kill).await;
+    supervisors.kill(vm);
     reaches(supervisors, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     assert!(
         supervisors

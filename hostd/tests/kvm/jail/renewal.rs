@@ -77,7 +77,11 @@ async fn a_tpm_moves_to_another_directory_across_a_daemon_restart() {
     let Some(config) = launch_config(&folder).filter(super::tpm::swtpm) else {
         return bench.end().await;
     };
-    bench.supervisors.close_firmware(vm).await.unwrap();
+    bench
+        .supervisors
+        .request(vm, VmRequest::CloseFirmware)
+        .await
+        .unwrap();
     assert_eq!(bench.tpm(), None);
     assert!(bench.supervisors.renew(vm).await.is_err());
     bench.supervisors.shutdown().await;
@@ -85,17 +89,26 @@ async fn a_tpm_moves_to_another_directory_across_a_daemon_restart() {
     bench.runs().await;
 
     let (supervisors, pool) = (&bench.supervisors, folder.join("pool"));
-    assert!(supervisors.may_have_closed_firmware(vm));
-    supervisors.close_firmware(vm).await.unwrap();
+    assert!(supervisors.inspect(vm).may_have_closed_firmware);
+    supervisors
+        .request(vm, VmRequest::CloseFirmware)
+        .await
+        .unwrap();
     let (name, states) = (format!("{vm}.tpm"), TpmStates::within(&pool));
     fs::create_dir(&pool).unwrap();
     fs::rename(folder.join(&name), pool.join(&name)).unwrap();
     let state = Some(states.open(vm).unwrap());
-    supervisors.open_firmware(vm, None, state).await.unwrap();
-    assert!(bench.tpm().is_some() && !supervisors.may_have_closed_firmware(vm));
+    supervisors
+        .request(vm, VmRequest::OpenFirmware(None, state))
+        .await
+        .unwrap();
+    assert!(bench.tpm().is_some() && !supervisors.inspect(vm).may_have_closed_firmware);
 
     // A live upgrade reads the state of the new TPM process.
-    supervisors.extend(vm, now_ms() + 600_000).await;
+    supervisors
+        .request(vm, VmRequest::ExtendLease(now_ms() + 600_000))
+        .await
+        .unwrap();
     supervisors.renew(vm).await.unwrap();
     bench.runs().await;
     assert_eq!(supervisors.list()[0].failure, None);
@@ -138,7 +151,7 @@ impl Bench {
     }
 
     pub(super) async fn end(self) {
-        self.supervisors.request(self.vm, VmRequest::Kill).await;
+        self.supervisors.kill(self.vm);
         let ended = |phase: &Phase| matches!(phase, Phase::Ended(_));
         let phase = reaches(&self.supervisors, self.vm, ended).await;
         assert_eq!(phase, Phase::Ended(VmExit::Stopped));
@@ -177,7 +190,11 @@ async fn a_vm_gets_new_processes_while_it_runs() {
     // An upgrade waits for that daemon's first lease.
     let extension = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        bench.supervisors.extend(bench.vm, now_ms() + 600_000).await;
+        bench
+            .supervisors
+            .request(bench.vm, VmRequest::ExtendLease(now_ms() + 600_000))
+            .await
+            .unwrap();
     };
     let (upgraded, ()) = tokio::join!(bench.supervisors.renew(bench.vm), extension);
     upgraded.unwrap();

@@ -110,13 +110,13 @@ async fn a_vms_tpm_is_walled_in_beside_it_and_lives_as_long() {
     let told = tokio::time::timeout(Duration::from_secs(60), told).await;
     told.expect("told in time");
     assert_eq!(heir.list()[0].phase, Phase::Running);
-    heir.request(vm, VmRequest::Kill).await;
+    heir.kill(vm);
     reaches(&heir, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     heir.forget(vm).await.unwrap();
 
     // A new start has a new one, which ends with its VM.
     let pid = launch(&heir).await;
-    heir.request(vm, VmRequest::Kill).await;
+    heir.kill(vm);
     reaches(&heir, vm, |phase| matches!(phase, Phase::Ended(_))).await;
     assert!(!Path::new(&format!("/proc/{pid}")).exists());
     drop(pool.tpm(vm).await.unwrap());

@@ -45,7 +45,12 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
     let task = change(VmChange::AddPci(address.clone()));
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
-    let there = launcher.devices(world.vm).await.unwrap();
+    let there = launcher
+        .request(world.vm, VmRequest::Devices)
+        .await
+        .unwrap()
+        .devices()
+        .unwrap();
     let is_it = |device: &&vmm::control::Device| device.id == "0000:03:00.0";
     assert!(there.iter().find(is_it).is_some_and(|it| it.removable));
 
@@ -59,7 +64,12 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!(has(), 0);
-    let there = launcher.devices(world.vm).await.unwrap();
+    let there = launcher
+        .request(world.vm, VmRequest::Devices)
+        .await
+        .unwrap()
+        .devices()
+        .unwrap();
     assert!(!there.iter().any(|device| is_it(&device)));
 }
 

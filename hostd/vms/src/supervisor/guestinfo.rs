@@ -39,7 +39,7 @@ pub(super) async fn serve(shared: Arc<Shared>, vm: VmId, folder: VmFolder, mut w
             match &result {
                 Ok(keys) if !keys.is_empty() => {
                     let erased = Some((record.version, keys.clone()));
-                    shared.update(vm, |entry| entry.incidents.erased = erased);
+                    shared.update(vm, |entry| entry.health.incidents.erased = erased);
                 }
                 Err(error) if !has_failed => {
                     warn!(%vm, error = %chain(error), "could not exchange guestinfo; retrying");

@@ -289,7 +289,7 @@ impl Supervisor {
             warn!(vm = %self.vm, %error, "could not save the VMM process record");
         }
         if stage == Stage::Single {
-            self.shared.update(self.vm, |entry| entry.renewing = false);
+            self.update(|entry| entry.end_upgrade());
             self.conclude();
             self.handover.other_exit = None;
         }
@@ -297,7 +297,7 @@ impl Supervisor {
 
     fn record(&self) -> io::Result<()> {
         let mut vms = self.shared.vms();
-        let record = vms.get_mut(&self.vm).and_then(|it| it.process.as_mut());
+        let record = vms.get_mut(&self.vm).map(|it| &mut it.process);
         let record = record.ok_or(io::ErrorKind::NotFound)?;
         self.handover.describe(record);
         self.folder.set_process(record)
@@ -336,9 +336,12 @@ impl Supervisor {
         it.is_heir = true;
         // The heir's greeting repeats whatever still applies.
         self.shared.update(self.vm, |entry| {
-            (entry.failure, entry.disk_wait, entry.lease_over) = (None, None, false);
+            let health = &mut entry.health;
+            (health.failure, health.disk_wait, health.lease_over) = (None, None, false);
             (entry.migration, entry.decision) = (None, None);
-            entry.incidents.set_stopped(None, std::time::Instant::now());
+            health
+                .incidents
+                .set_stopped(None, std::time::Instant::now());
             entry.limits.clear();
         });
         self.connect().await;
@@ -383,7 +386,7 @@ impl Supervisor {
     /// disks, and returns the exit status.
     pub(super) async fn reap_all(&mut self) -> Option<String> {
         if self.handover.other.as_ref().is_some_and(Process::kill) {
-            self.shared.update(self.vm, |entry| entry.killed = true);
+            self.update(|entry| entry.health.killed = true);
             when(self.handover.other.as_ref().map(exited)).await;
             self.handover.reap_other();
         }

@@ -55,24 +55,22 @@ pub(super) async fn listen(shared: Arc<Shared>, vm: VmId, folder: VmFolder) {
 impl Supervisors {
     /// See [`crate::VmProcesses::lacks_agent`].
     pub(crate) fn lacks_agent(&self, vm: VmId) -> bool {
-        let vms = self.shared.vms();
-        let process = vms.get(&vm).and_then(|entry| entry.process.as_ref());
-        process.is_some_and(|process| !process.agent_answered)
+        self.shared.with(vm, |entry| entry.process.agent_answered) == Some(false)
     }
 
     /// See [`crate::VmProcesses::guest_interfaces`].
     pub(crate) fn guest_interfaces(&self, vm: VmId) -> Vec<GuestInterface> {
         let vms = self.shared.vms();
         let entry = vms.get(&vm);
-        entry.map_or_else(Vec::new, |entry| entry.interfaces.clone())
+        entry.map_or_else(Vec::new, |entry| entry.guest.interfaces.clone())
     }
 
     /// See [`crate::VmProcesses::guest_file_systems`].
     pub(crate) fn guest_file_systems(&self, vm: VmId) -> Vec<GuestFileSystem> {
         let mut vms = self.shared.vms();
         vms.get_mut(&vm).map_or_else(Vec::new, |entry| {
-            entry.wants_file_systems = true;
-            entry.file_systems.clone()
+            entry.guest.wants_file_systems = true;
+            entry.guest.file_systems.clone()
         })
     }
 
@@ -87,14 +85,15 @@ impl Supervisors {
     /// See [`crate::VmProcesses::allow_freeze`].
     pub fn allow_freeze(&self, vm: VmId, duration: Duration) {
         if let Some(entry) = self.shared.vms().get_mut(&vm) {
-            entry.frozen_until = Some(Instant::now() + duration);
+            entry.guest.frozen_until = Some(Instant::now() + duration);
         }
     }
 }
 
 impl Entry {
     pub(super) fn is_frozen_by_user(&self) -> bool {
-        self.frozen_until
+        self.guest
+            .frozen_until
             .is_some_and(|until| Instant::now() < until)
     }
 }
@@ -103,13 +102,13 @@ impl Shared {
     /// Wakes no reconciler: nothing depends on a guest's addresses.
     fn set_interfaces(&self, vm: VmId, interfaces: Vec<GuestInterface>) {
         if let Some(entry) = self.vms().get_mut(&vm) {
-            entry.interfaces = interfaces;
+            entry.guest.interfaces = interfaces;
         }
     }
 
     /// Forgets the last report, unless a reader wants the next one.
     async fn update_file_systems(&self, vm: VmId, agent: &mut Agent<UnixStream>) {
-        let take = |entry: &mut Entry| std::mem::take(&mut entry.wants_file_systems);
+        let take = |entry: &mut Entry| std::mem::take(&mut entry.guest.wants_file_systems);
         let is_wanted = self.vms().get_mut(&vm).is_some_and(take);
         let mut all = None;
         if is_wanted && let Ok(Ok(reply)) = timeout(AGENT_WITHIN, agent.file_systems()).await {
@@ -119,52 +118,47 @@ impl Shared {
     }
 
     async fn update_guest_name(&self, vm: VmId, agent: &mut Agent<UnixStream>) {
-        let take = |entry: &mut Entry| std::mem::take(&mut entry.wants_guest_name);
+        let take = |entry: &mut Entry| std::mem::take(&mut entry.guest.wants_name);
         let is_wanted = self.vms().get_mut(&vm).is_some_and(take);
         if is_wanted && let Ok(Ok(name)) = timeout(AGENT_WITHIN, agent.host_name()).await {
-            self.update(vm, |entry| entry.guest_name = name);
+            self.update(vm, |entry| entry.guest.name = name);
         }
     }
 
     fn set_file_systems(&self, vm: VmId, file_systems: Vec<GuestFileSystem>) {
         if let Some(entry) = self.vms().get_mut(&vm) {
-            entry.file_systems = file_systems;
+            entry.guest.file_systems = file_systems;
         }
     }
 
     /// The provider does not change during a freeze.
     fn pinned(&self, vm: VmId) -> Option<GuestAgentProvider> {
-        let provider = self.vms().get(&vm)?.provider;
+        let provider = self.vms().get(&vm)?.guest.provider;
         provider.filter(|_| self.may_stay_frozen(vm))
     }
 
     fn set_provider(&self, vm: VmId, provider: GuestAgentProvider) {
         if let Some(entry) = self.vms().get_mut(&vm) {
-            entry.provider = Some(provider);
+            entry.guest.provider = Some(provider);
         }
     }
 
     fn may_stay_frozen(&self, vm: VmId) -> bool {
         let vms = self.vms();
         vms.get(&vm)
-            .is_some_and(|entry| entry.held || entry.is_frozen_by_user())
+            .is_some_and(|entry| entry.guest.in_snapshot || entry.is_frozen_by_user())
     }
 
     fn has_answered(&self, vm: VmId) -> bool {
-        let vms = self.vms();
-        let process = vms.get(&vm).and_then(|entry| entry.process.as_ref());
-        process.is_some_and(|process| process.agent_answered)
+        self.with(vm, |entry| entry.process.agent_answered) == Some(true)
     }
 
     /// Written down, too: a guest that hangs has nothing to say to the next daemon.
     fn note_answer(&self, vm: VmId, folder: &VmFolder) {
         info!(%vm, "guest agent responding");
         self.update(vm, |entry| {
-            let Some(process) = &mut entry.process else {
-                return;
-            };
-            process.agent_answered = true;
-            if let Err(error) = folder.set_process(process) {
+            entry.process.agent_answered = true;
+            if let Err(error) = folder.set_process(&entry.process) {
                 warn!(%vm, error = %chain(&error), "could not record the guest agent's status");
             }
         });
@@ -217,7 +211,7 @@ async fn ask_and_thaw(
     shared.set_provider(vm, provider);
     let frozen = thaw_if_unneeded(vm, &mut agent, || shared.may_stay_frozen(vm)).await?;
     if frozen.is_some_and(|it| folder.set_frozen(provider, it)) {
-        shared.tell();
+        shared.signal_change();
     }
     agent.confirm(provider).await?;
     Ok(agent)
@@ -230,7 +224,7 @@ async fn attend(shared: &Shared, vm: VmId, folder: &VmFolder) {
     for count in 0_u64.. {
         sleep(LOOK_EVERY).await;
         let with_addresses = count.is_multiple_of(LOOKS_PER_ADDRESS_QUERY);
-        let provider = shared.vms().get(&vm).and_then(|entry| entry.provider);
+        let provider = shared.vms().get(&vm).and_then(|entry| entry.guest.provider);
         silence.has_tools = provider == Some(GuestAgentProvider::VmwareTools);
         let look = look(shared, vm, folder, silence.is_long(), with_addresses).await;
         let hangs = silence.note(look);
@@ -241,7 +235,7 @@ async fn attend(shared: &Shared, vm: VmId, folder: &VmFolder) {
                 _ => {}
             }
             told = hangs;
-            shared.update(vm, |entry| entry.hangs = hangs);
+            shared.update(vm, |entry| entry.guest.hangs = hangs);
         }
         if look == Look::Gone {
             shared.set_interfaces(vm, Vec::new());

@@ -14,13 +14,13 @@ use tracing::{info, warn};
 use vmm::control::{Answer, Operation, RefusalCode};
 use vmm::migration::{MigrationState, SendConfig, SendPhase};
 
-use super::{Entry, Shared, Supervisors};
+use super::{Activity, Entry, Shared, Supervisors};
 use crate::control::{ASK_TIMEOUT, Control, ControlError, ask, ask_on, ask_with};
 use crate::launch::VmFolder;
 use crate::migration::{MigrationStatus, Migrator, Progress, RunChannel, SendOptions};
 use crate::plan::disk_id;
 use crate::refusals::shortened;
-use crate::{OpenedVm, Phase, Saving, VmPlan, fault};
+use crate::{OpenedVm, Phase, VmPlan, fault};
 
 /// Bounds what a VM process can have written to the log.
 const STEPS_MAX: usize = 64;
@@ -104,16 +104,14 @@ impl Supervisors {
 
     /// The order to run, with the latest lease that is known for the process.
     fn run_order(&self, vm: VmId, lease_until_ms: Option<u64>) -> Operation {
-        let lease_until_ms = self
-            .shared
-            .vms()
-            .get_mut(&vm)
-            .and_then(|entry| {
-                entry.process.as_ref().filter(|process| process.leased)?;
-                entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
-                entry.lease_until_ms
-            })
-            .or(lease_until_ms);
+        let latest = self.shared.with(vm, |entry| {
+            if !entry.process.leased {
+                return None;
+            }
+            entry.lease_until_ms = entry.lease_until_ms.max(lease_until_ms);
+            entry.lease_until_ms
+        });
+        let lease_until_ms = latest.flatten().or(lease_until_ms);
         Operation::RunMigrated { lease_until_ms }
     }
 
@@ -150,15 +148,14 @@ impl Migrator for Supervisors {
         sockets: Vec<OwnedFd>,
         options: SendOptions,
     ) -> Result<(), Fault> {
-        self.shared.await_extension(vm).await;
+        self.handle(vm).await_extension().await;
         let starting = MigrationStatus::Sending {
             progress: Progress::default(),
         };
         let is_idle = |entry: &&mut Entry| {
             let is_busy = entry.is_migrating()
-                || entry.renewing
-                || entry.held
-                || entry.saving == Saving::UnderWay;
+                || entry.guest.in_snapshot
+                || matches!(entry.activity, Activity::Saving | Activity::Upgrading);
             matches!(entry.phase, Phase::Running | Phase::Paused) && !is_busy
         };
         // Set before the request, because the process's events can overtake its reply.

@@ -17,7 +17,7 @@ use vmm::control::{Answer, Operation};
 use vmm::inventory::{self, ReceiveError};
 
 use super::handover::{Event, Offer};
-use super::{Entry, LOOK_AGAIN, Saving, Shared, Supervisors, VmFolder};
+use super::{Activity, Entry, POLL_INTERVAL, Shared, Supervisors, VmFolder};
 use crate::Phase;
 use crate::control::{ControlError, ask, ask_with};
 use crate::launch::{self, LaunchError, ProcessRecord};
@@ -94,12 +94,11 @@ impl Supervisors {
 
     async fn await_lease(&self, vm: VmId) {
         let lacks_lease = |entry: &Entry| {
-            let is_leased = entry.process.as_ref().is_some_and(|it| it.leased);
-            entry.phase == Phase::Running && is_leased && entry.lease_until_ms.is_none()
+            entry.phase == Phase::Running && entry.process.leased && entry.lease_until_ms.is_none()
         };
         let until = Instant::now() + LEASE_WITHIN;
         while self.shared.vms().get(&vm).is_some_and(lacks_lease) && Instant::now() < until {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -108,8 +107,8 @@ impl Supervisors {
     pub(crate) fn has_adopted_leases(&self) -> bool {
         let vms = self.shared.vms();
         vms.values()
-            .filter(|entry| !matches!(entry.phase, Phase::Ended(_)))
-            .filter_map(|entry| entry.process.as_ref().filter(|it| it.leased))
+            .filter(|entry| !entry.has_ended() && entry.process.leased)
+            .map(|entry| &entry.process)
             .flat_map(|it| [Some(it.identity()), it.heir, it.retired])
             .flatten()
             .any(|it| self.shared.adopted.contains(&it))
@@ -123,11 +122,11 @@ impl Supervisors {
     ) -> Result<oneshot::Receiver<Result<(), RenewError>>, RenewError> {
         let mut vms = self.shared.vms();
         let entry = vms.get_mut(&vm).ok_or(RenewError::Absent)?;
-        let idle = entry.plugs.is_empty() && entry.saving == Saving::No && !entry.renewing;
+        let idle = entry.plugs.is_empty() && entry.activity == Activity::Idle;
         if entry.phase != Phase::Running || !idle || entry.is_migrating() {
             return Err(RenewError::Busy);
         }
-        let old = entry.process.clone().ok_or(RenewError::Absent)?;
+        let old = entry.process.clone();
         let lease_until_ms = match old.leased {
             true => Some(entry.lease_until_ms.ok_or(RenewError::NoLease)?),
             false => None,
@@ -138,7 +137,7 @@ impl Supervisors {
             .upgrades
             .try_send(request)
             .map_err(|_| RenewError::Busy)?;
-        entry.renewing = true;
+        entry.activity = Activity::Upgrading;
         Ok(outcome)
     }
 }

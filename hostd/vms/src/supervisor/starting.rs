@@ -14,14 +14,17 @@ use tracing::{info, warn};
 
 use super::handover::Handover;
 use super::listening::listen;
-use super::task::{self, End, Supervisor, exit};
-use super::{Entry, REQUESTS_MAX, Shared, StartError, Supervisors};
+use super::task::{self, Supervisor, Termination, exit};
+use super::{Activity, Entry, Guest, Health, Shared, StartError, Supervisors};
 use crate::adopt::{self, Found, Process};
 use crate::cgroup::Cgroups;
-use crate::launch::{LaunchConfig, LaunchError, UID_FIRST, VmFolder, launch};
+use crate::launch::{LaunchConfig, LaunchError, UID_FIRST, launch};
 use crate::migration::MigrationStatus;
 use crate::tpm::Keeper;
-use crate::{OpenedVm, Phase, Saving, VmPlan, fault, folders};
+use crate::{OpenedVm, Phase, VmPlan, fault, folders};
+
+/// The stop requests that may wait for one VM. More are dropped, and their senders repeat them.
+const STOP_REQUESTS_MAX: usize = 8;
 
 impl Supervisors {
     /// Prepares the host and adopts what an earlier daemon left. Must be called in a tokio runtime.
@@ -103,7 +106,7 @@ impl Supervisors {
             .inspect_err(|error| warn!(%vm, %error, "could not monitor a VMM process"));
         self.add(Found {
             record: launched.process,
-            folder: VmFolder::of(&self.shared.config.run, vm),
+            folder: self.shared.folder(vm),
             process: process.ok(),
             other: None,
             tpm: launched.tpm,
@@ -116,7 +119,7 @@ impl Supervisors {
 
     fn add(&self, found: Found) {
         let (mut process, folder, tpm) = (found.record, found.folder, found.tpm);
-        let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
+        let (stop_requests, receiver) = mpsc::channel(STOP_REQUESTS_MAX);
         let (upgrades, events) = mpsc::channel(1);
         let handover = (found.process)
             .map(|first| Handover::new(&process, (first, found.other), folder.control(), events))
@@ -124,53 +127,37 @@ impl Supervisors {
         let vm = process.vm;
         let is_incoming = folder.incoming().exists();
         let mut entry = Entry {
-            uid: process.uid,
-            generation: process.generation,
+            process,
             phase: Phase::Starting,
             since: Instant::now(),
-            button: None,
-            panicked: false,
-            failure: None,
-            disk_wait: None,
-            expects_extension: false,
-            lease_over: false,
-            killed: false,
-            held: false,
-            frozen_until: None,
-            hangs: None,
-            interfaces: Vec::new(),
-            file_systems: Vec::new(),
-            wants_file_systems: false,
-            guest_name: None,
-            wants_guest_name: false,
-            provider: None,
-            guestinfo: watch::Sender::new(None),
-            rtc: Default::default(),
-            incidents: Default::default(),
+            activity: match handover.as_ref().is_some_and(Handover::is_active) {
+                true => Activity::Upgrading,
+                false => Activity::Idle,
+            },
+            health: Health::default(),
+            guest: Guest::default(),
             plugs: BTreeMap::new(),
-            saving: Saving::No,
             limits: BTreeMap::new(),
-            renewing: handover.as_ref().is_some_and(Handover::is_active),
-            upgrades,
             migration: is_incoming.then_some(MigrationStatus::Receiving),
             decision: None,
             awaits_source: is_incoming,
             lease_until_ms: None,
-            plugging: JoinSet::new(),
-            requests,
+            guestinfo: watch::Sender::new(None),
+            upgrades,
+            stop_requests,
+            background: JoinSet::new(),
             task: None,
-            process: Some(process),
         };
         // The lock is held while the task is made, so its first report finds the entry.
         let mut vms = self.shared.vms();
         match handover {
             Some(handover) => {
                 let listening = listen(Arc::clone(&self.shared), vm, folder.clone());
-                entry.plugging.spawn(listening);
+                entry.spawn(listening);
                 if folder.tools().exists() {
                     let (shared, wanted) = (Arc::clone(&self.shared), entry.guestinfo.subscribe());
                     let serving = super::guestinfo::serve(shared, vm, folder.clone(), wanted);
-                    entry.plugging.spawn(serving);
+                    entry.spawn(serving);
                 }
                 let supervisor = Supervisor {
                     shared: Arc::clone(&self.shared),
@@ -180,9 +167,9 @@ impl Supervisors {
                     handover,
                     control: None,
                     screen: None,
-                    requests: receiver,
+                    stop_requests: receiver,
                     phase: Phase::Starting,
-                    end: End::NotAsked,
+                    termination: Termination::NotRequested,
                     agent_was_asked: false,
                 };
                 entry.task = Some(spawn(supervisor.run()));
@@ -190,20 +177,20 @@ impl Supervisors {
             None => {
                 self.shared.keep_dump(vm, &folder);
                 let cgroups = self.shared.cgroups.as_ref();
-                entry.rtc.finish(task::last_rtc_offset(&folder));
-                entry.incidents.crash = task::last_crash(&folder);
+                entry.guest.rtc.finish(task::last_rtc_offset(&folder));
+                entry.health.incidents.crash = task::last_crash(&folder);
                 entry.phase = Phase::Ended(exit(vm, &folder, cgroups, None, false));
             }
         }
         vms.insert(vm, entry);
         drop(vms);
-        self.shared.tell();
+        self.shared.signal_change();
     }
 
     /// The smallest id that no VM here has.
     fn free_uid(&self) -> u32 {
         let vms = self.shared.vms();
-        let used: std::collections::BTreeSet<u32> = vms.values().map(|entry| entry.uid).collect();
+        let used: std::collections::BTreeSet<u32> = vms.values().map(|it| it.process.uid).collect();
         (UID_FIRST..)
             .find(|uid| !used.contains(uid))
             .unwrap_or(UID_FIRST)

@@ -1,4 +1,5 @@
-//! What looks after one VM as long as its process lives: hears what that says, and has it end.
+//! The task that supervises one VM until its process exits. It handles the process's events before
+//! any request to stop.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -17,23 +18,28 @@ use vmm::control::{Event, ExitReason, Message, Operation, Outcome, State};
 use super::firmware::end_tpm;
 use super::handover::{Handover, when};
 use super::incidents::{ScreenFile, describe_stopped};
-use super::{AGENT_WITHIN, END_GRACE, RECONNECT, Shared};
+use super::{AGENT_WITHIN, END_GRACE, Entry, RECONNECT, Shared};
+use crate::Phase;
 use crate::agent::{self, AgentError};
 use crate::backing;
 use crate::cgroup::Cgroups;
 use crate::control::Control;
 use crate::launch::VmFolder;
 use crate::refusals::shortened;
-use crate::requests::{Action, answer};
 use crate::tpm::Keeper;
-use crate::{Phase, VmRequest};
 
-/// How far its end was asked for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum StopRequest {
+    PowerButton,
+    Kill,
+}
+
+/// How far a [`StopRequest::Kill`] has got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
-    NotAsked,
-    /// Politely; killed at that time.
-    Asked(tokio::time::Instant),
+pub(super) enum Termination {
+    NotRequested,
+    /// The process was told to exit, and is killed at this time.
+    Requested(tokio::time::Instant),
     Killed,
 }
 
@@ -45,10 +51,10 @@ pub(super) struct Supervisor {
     pub(super) control: Option<Control>,
     pub(super) screen: Option<ScreenFile>,
     pub(super) tpm: Keeper,
-    pub(super) requests: mpsc::Receiver<VmRequest>,
+    pub(super) stop_requests: mpsc::Receiver<StopRequest>,
     pub(super) phase: Phase,
-    pub(super) end: End,
-    /// Its guest's agent began a shutdown, or did not answer: the power button is what is left.
+    pub(super) termination: Termination,
+    /// The guest agent has begun a shutdown or failed to, so later requests press the power button.
     pub(super) agent_was_asked: bool,
 }
 
@@ -57,9 +63,9 @@ impl Supervisor {
     pub(super) async fn run(mut self) {
         let mut reconnect = tokio::time::Instant::now();
         loop {
-            let kill_at = match self.end {
-                End::Asked(at) => Some(at),
-                End::NotAsked | End::Killed => None,
+            let kill_at = match self.termination {
+                Termination::Requested(at) => Some(at),
+                Termination::NotRequested | Termination::Killed => None,
             };
             let is_connected = self.control.is_some();
             tokio::select! {
@@ -69,8 +75,8 @@ impl Supervisor {
                         break;
                     }
                 }
-                said = when(self.control.as_mut().map(Control::next)) => match said {
-                    Ok(message) => self.hear(message),
+                message = when(self.control.as_mut().map(Control::next)) => match message {
+                    Ok(message) => self.handle_message(message),
                     Err(error) => {
                         if !self.handover.is_active() {
                             warn!(vm = %self.vm, error = %chain(&error), "lost the control connection to a VM");
@@ -85,21 +91,19 @@ impl Supervisor {
                     self.connect().await;
                     reconnect = tokio::time::Instant::now() + RECONNECT;
                 }
-                Some(request) = self.requests.recv() => self.asked(request).await,
+                Some(request) = self.stop_requests.recv() => match request {
+                    StopRequest::PowerButton => self.press_power_button().await,
+                    StopRequest::Kill => self.terminate().await,
+                },
             }
         }
         let status = self.reap_all().await;
         self.tpm.end().await;
         end_tpm(self.vm, &self.folder).await;
         self.shared.keep_dump(self.vm, &self.folder);
-        let asked = self.end != End::NotAsked;
-        let exit = exit(
-            self.vm,
-            &self.folder,
-            self.shared.cgroups.as_ref(),
-            status,
-            asked,
-        );
+        let was_requested = self.termination != Termination::NotRequested;
+        let cgroups = self.shared.cgroups.as_ref();
+        let exit = exit(self.vm, &self.folder, cgroups, status, was_requested);
         info!(vm = %self.vm, ?exit, "VM process exited");
         self.answer_ended(&exit);
         backing::settled(&Roots::default(), self.vm);
@@ -108,10 +112,10 @@ impl Supervisor {
         }
         // A fast reset can end the process before its events have been read.
         let (rtc_offset, crash) = (last_rtc_offset(&self.folder), last_crash(&self.folder));
-        self.shared.update(self.vm, |entry| {
-            entry.incidents.crash = crash.or(entry.incidents.crash.take());
-            entry.rtc.finish(rtc_offset);
-            entry.renewing = false;
+        self.update(|entry| {
+            entry.health.incidents.crash = crash.or(entry.health.incidents.crash.take());
+            entry.guest.rtc.finish(rtc_offset);
+            entry.end_upgrade();
             entry.phase = Phase::Ended(exit);
         });
     }
@@ -126,7 +130,7 @@ impl Supervisor {
         }
     }
 
-    fn hear(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         match message {
             Message::Event(Event::Running | Event::Resumed) => self.enter(Phase::Running),
             Message::Event(Event::Paused) => self.enter(Phase::Paused),
@@ -135,54 +139,50 @@ impl Supervisor {
             }
             Message::Event(Event::GuestPanicked) => {
                 warn!(vm = %self.vm, "guest kernel panic");
-                self.shared.update(self.vm, |entry| entry.panicked = true);
+                self.update(|entry| entry.health.panicked = true);
             }
             Message::Event(Event::GuestCrashed { crash, .. }) => {
                 warn!(vm = %self.vm, %crash, "guest crashed");
                 let cause = Some(crash.to_string());
-                (self.shared).update(self.vm, |entry| entry.incidents.crash = cause);
+                self.update(|entry| entry.health.incidents.crash = cause);
             }
             Message::Event(event @ (Event::TpmFailed { .. } | Event::FolderFailed { .. })) => {
                 let failure = failure(&event);
                 warn!(vm = %self.vm, ?failure, "a VM device failed");
-                self.shared.update(self.vm, |entry| entry.failure = failure);
+                self.update(|entry| entry.health.failure = failure);
             }
             Message::Event(Event::StoppedDevices { devices }) => {
                 let stopped = describe_stopped(&devices);
                 warn!(vm = %self.vm, ?stopped, "the list of stopped devices has changed");
-                self.shared.update(self.vm, |entry| {
-                    entry.incidents.set_stopped(stopped, Instant::now());
+                self.update(|entry| {
+                    entry.health.incidents.set_stopped(stopped, Instant::now());
                 });
             }
             Message::Event(Event::NoRoom) => {
                 warn!(vm = %self.vm, "VM paused: its host or storage pool is out of space");
-                self.shared
-                    .update(self.vm, |entry| entry.disk_wait = Some(VmReport::NoRoom));
+                self.update(|entry| entry.health.disk_wait = Some(VmReport::NoRoom));
             }
             Message::Event(Event::DiskFails { cause }) => {
                 let cause = shortened(&cause);
                 warn!(vm = %self.vm, cause, "VM paused after a disk I/O error");
-                self.shared.update(self.vm, |entry| {
-                    entry.disk_wait = Some(VmReport::DiskFails { cause })
-                });
+                self.update(|entry| entry.health.disk_wait = Some(VmReport::DiskFails { cause }));
             }
             Message::Event(Event::RoomFound) => {
                 info!(vm = %self.vm, "VM resumed: disk I/O has recovered");
-                self.shared.update(self.vm, |entry| entry.disk_wait = None);
+                self.update(|entry| entry.health.disk_wait = None);
             }
             Message::Event(Event::LeaseOver) => {
                 warn!(vm = %self.vm, "VM paused: its lease expired");
-                self.shared.update(self.vm, |entry| entry.lease_over = true);
+                self.update(|entry| entry.health.lease_over = true);
             }
             Message::Event(Event::LeaseExtended) => {
                 info!(vm = %self.vm, "VM resumed: its lease was renewed");
-                self.shared
-                    .update(self.vm, |entry| entry.lease_over = false);
+                self.update(|entry| entry.health.lease_over = false);
             }
-            // Its process is about to go; that is what counts, and the status file says the same.
+            // The exit itself is handled, and the status file has the same reason.
             Message::Event(Event::Exiting { .. }) => {}
             Message::Event(Event::RtcChanged { offset_seconds }) => {
-                (self.shared).update(self.vm, |entry| entry.rtc.set(offset_seconds));
+                self.update(|entry| entry.guest.rtc.set(offset_seconds));
             }
             Message::Reply(reply) => {
                 if let Outcome::Error(refusal) = reply.outcome {
@@ -198,104 +198,60 @@ impl Supervisor {
             self.phase = phase.clone();
             info!(vm = %self.vm, ?phase, "VM phase");
             backing::settled(&Roots::default(), self.vm);
-            self.shared.update(self.vm, |entry| entry.phase = phase);
+            self.update(|entry| entry.phase = phase);
         }
     }
 
-    async fn asked(&mut self, request: VmRequest) {
-        let awaits_source = self
-            .shared
-            .vms()
-            .get(&self.vm)
-            .is_some_and(|it| it.awaits_source);
-        let operation = match answer(&self.phase, request) {
-            Action::Nothing => return,
-            Action::Press if self.agent_shuts_down().await => {
-                self.shared
-                    .update(self.vm, |entry| entry.button = Some(Instant::now()));
-                return;
+    async fn press_power_button(&mut self) {
+        // Only a running guest sees the button. The caller repeats the request.
+        if self.phase == Phase::Running
+            && (self.agent_shuts_down().await || self.send(Operation::PowerButton).await)
+        {
+            self.update(|entry| entry.guest.button = Some(Instant::now()));
+        }
+    }
+
+    async fn terminate(&mut self) {
+        if self.shared.with(self.vm, |entry| entry.awaits_source) == Some(true) {
+            return self.kill();
+        }
+        let is_sent = self.send(Operation::Stop).await;
+        match self.termination {
+            Termination::NotRequested if is_sent => {
+                self.termination = Termination::Requested(tokio::time::Instant::now() + END_GRACE);
             }
-            Action::Press => Operation::PowerButton,
-            Action::End if awaits_source => return self.kill(),
-            Action::End => Operation::Stop,
-        };
-        let sent = match &mut self.control {
-            Some(control) => control.send(operation.clone()).await.is_ok(),
+            Termination::NotRequested => self.kill(),
+            // A repeated request does not move the deadline.
+            Termination::Requested(_) | Termination::Killed => {}
+        }
+    }
+
+    async fn send(&mut self, operation: Operation) -> bool {
+        match &mut self.control {
+            Some(control) => control.send(operation).await.is_ok(),
             None => false,
-        };
-        match operation {
-            Operation::Stop => match self.end {
-                End::NotAsked if sent => {
-                    self.end = End::Asked(tokio::time::Instant::now() + END_GRACE)
-                }
-                End::NotAsked => self.kill(),
-                // Patience was promised; the clock runs.
-                End::Asked(_) | End::Killed => {}
-            },
-            Operation::PowerButton if sent => {
-                self.shared
-                    .update(self.vm, |entry| entry.button = Some(Instant::now()));
-            }
-            Operation::PowerButton
-            | Operation::Status
-            | Operation::Pause
-            | Operation::Resume
-            | Operation::Nmi
-            | Operation::Reset
-            | Operation::ResizeDisk { .. }
-            | Operation::MoveDisk { .. }
-            | Operation::MergeDisk { .. }
-            | Operation::PointInTime(_)
-            | Operation::ChangeMedium { .. }
-            | Operation::AddDisk(_)
-            | Operation::AddNic(_)
-            | Operation::AddPci { .. }
-            | Operation::Remove { .. }
-            | Operation::Devices
-            | Operation::LimitDisk { .. }
-            | Operation::LimitNic { .. }
-            | Operation::SetLink { .. }
-            | Operation::LeaveMemory { .. }
-            | Operation::SetMemory { .. }
-            | Operation::SetVcpus { .. }
-            | Operation::ExtendLease { .. }
-            | Operation::Save
-            | Operation::SaveEncrypted { .. }
-            | Operation::Dump
-            | Operation::Migrate(_)
-            | Operation::MigrationStatus
-            | Operation::AbortMigration
-            | Operation::RunMigrated { .. }
-            | Operation::Inventory
-            | Operation::HandOver { .. }
-            | Operation::Snapshot { .. }
-            | Operation::Watermarks
-            | Operation::AttachCopySource { .. }
-            | Operation::CloseFirmware
-            | Operation::OpenFirmware { .. }
-            | Operation::CopyProgress
-            | Operation::KeepLastScreen
-            | Operation::SetGuestInfo
-            | Operation::ReadGuestInfoWrites
-            | Operation::Metrics => {}
         }
     }
 
-    /// Asks the guest's agent to shut it down, once; whether it does.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Entry)) {
+        self.shared.update(self.vm, change);
+    }
+
+    /// Asks the guest agent to shut down, at most once. Returns whether it has accepted.
     async fn agent_shuts_down(&mut self) -> bool {
         if self.agent_was_asked {
             return false;
         }
         let folder = &self.folder;
-        let asked = tokio::time::timeout(AGENT_WITHIN, async {
+        let request = tokio::time::timeout(AGENT_WITHIN, async {
             let (mut agent, provider) = agent::greet(folder, None).await?;
             agent.confirm(provider).await?;
             agent.shut_down().await
         });
-        let told = asked.await;
-        match &told {
+        let result = request.await;
+        match &result {
             Ok(Ok(())) => info!(vm = %self.vm, "shutting down the guest through its agent"),
-            // It may come yet: a guest that still boots has none.
+            // A guest that is still booting may start its agent later.
             Ok(Err(AgentError::Absent | AgentError::Io(_))) => return false,
             Ok(Err(error)) => {
                 warn!(vm = %self.vm, error = %chain(error), "the guest agent could not shut down the guest");
@@ -303,15 +259,15 @@ impl Supervisor {
             Err(_) => warn!(vm = %self.vm, "the guest agent is not responding"),
         }
         self.agent_was_asked = true;
-        matches!(told, Ok(Ok(())))
+        matches!(result, Ok(Ok(())))
     }
 
     fn kill(&mut self) {
-        self.end = End::Killed;
+        self.termination = Termination::Killed;
         let sent = self.handover.kill();
         info!(vm = %self.vm, sent, "VM process killed");
         if sent {
-            self.shared.update(self.vm, |entry| entry.killed = true);
+            self.update(|entry| entry.health.killed = true);
         }
     }
 }
@@ -327,7 +283,7 @@ pub(super) fn last_crash(folder: &VmFolder) -> Option<String> {
     Some(folder.status()?.crash?.to_string())
 }
 
-/// What is reported of something that works no more.
+/// The report of a failed TPM or shared folder.
 fn failure(event: &Event) -> Option<VmReport> {
     match event {
         Event::TpmFailed { cause } => Some(VmReport::TpmFailed {
@@ -340,7 +296,7 @@ fn failure(event: &Event) -> Option<VmReport> {
     }
 }
 
-/// How a child of ours ended, in words. One that was adopted is somebody else's child: then nothing is known.
+/// Reaps a child and describes its exit. An adopted process is not a child, and yields `None`.
 pub(crate) fn reap(pidfd: BorrowedFd<'_>) -> Option<String> {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
     let status = rustix::process::waitid(WaitId::PidFd(pidfd), options).ok()??;
@@ -351,13 +307,13 @@ pub(crate) fn reap(pidfd: BorrowedFd<'_>) -> Option<String> {
     }
 }
 
-/// How a VM ended, from all that is left of it: its last status, what the kernel said, whether we asked for it.
+/// Determines why a VM ended, from its status file, its cgroup and its exit status.
 pub(super) fn exit(
     vm: VmId,
     folder: &VmFolder,
     cgroups: Option<&Cgroups>,
     status: Option<String>,
-    asked: bool,
+    was_requested: bool,
 ) -> VmExit {
     let reason = folder
         .status()
@@ -371,12 +327,12 @@ pub(super) fn exit(
         Some(ExitReason::TripleFault) => VmExit::TripleFault,
         Some(ExitReason::Stopped) => VmExit::Stopped,
         Some(ExitReason::Saved) => VmExit::Suspended,
-        // One that has handed its VM over says nothing of it any more.
+        // A process that has handed over its VM does not know how that ended.
         Some(ExitReason::HandedOver) => VmExit::Stopped,
         Some(ExitReason::Error { message }) => VmExit::VmmError {
             message: shortened(&message),
         },
-        None if asked => VmExit::Stopped,
+        None if was_requested => VmExit::Stopped,
         None if cgroups.is_some_and(|it| it.lost_tiered_memory(vm)) => VmExit::ProcessDied {
             status: "part of its memory was on the host's failed memory tier".to_owned(),
         },
@@ -400,12 +356,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_works_no_more_is_reported_as_what_it_is() {
+    fn a_failed_device_is_reported_by_its_kind() {
         let cause = || "gone".to_owned();
-        let told = failure(&Event::TpmFailed { cause: cause() });
-        assert_eq!(told, Some(VmReport::TpmFailed { cause: cause() }));
-        let told = failure(&Event::FolderFailed { cause: cause() });
-        assert_eq!(told, Some(VmReport::FolderFailed { cause: cause() }));
+        let report = failure(&Event::TpmFailed { cause: cause() });
+        assert_eq!(report, Some(VmReport::TpmFailed { cause: cause() }));
+        let report = failure(&Event::FolderFailed { cause: cause() });
+        assert_eq!(report, Some(VmReport::FolderFailed { cause: cause() }));
         assert_eq!(failure(&Event::Running), None);
     }
 }

@@ -224,7 +224,7 @@ impl Upgrade {
         write_released_record(&folder, vm, both[OLD].identity, None);
         let daemon = Supervisors::start(config).unwrap();
         until(async || daemon.list()[0].phase == Phase::Running).await;
-        daemon.extend(vm, 1).await;
+        daemon.request(vm, VmRequest::ExtendLease(1)).await.unwrap();
         let heir = GatedProcess {
             identity: both[NEW].identity,
             pidfd: both[NEW].pidfd.try_clone().unwrap(),
@@ -342,7 +342,7 @@ async fn check((point, actor): (&str, usize), fault: Fault, daemon: Daemon) {
         }
         Fault::Kill(victim) => until(async || !it.both[victim].is_alive()).await,
         Fault::PowerOff => {
-            it.daemon.request(it.vm, VmRequest::Kill).await;
+            it.daemon.kill(it.vm);
             until(async || it.has_ended()).await;
         }
     }
