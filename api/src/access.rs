@@ -102,6 +102,8 @@ actions! {
     BackupFiles "backup_files": Project, OPERATOR;
     /// Assign floating IPs to NICs.
     FloatingIpAssign "floating_ip_assign": Project, OPERATOR;
+    /// Delete data for good: empty the trash, purge objects, delete undo points and recovery points, and shorten their retention.
+    Destroy "destroy": Project, ADMIN;
     /// Manage overlay networks, security groups, routers and floating IPs.
     NetworkManage "network_manage": Project, ADMIN;
     /// Grant and revoke roles, up to the caller's own actions.

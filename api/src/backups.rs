@@ -62,9 +62,13 @@ pub struct VmRestore {
     /// present security settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub in_place: bool,
-    /// In place: delete the replaced volumes. By default they are detached and kept.
+    /// In place: move the replaced volumes to the trash. By default they are detached and kept.
     #[serde(default, skip_serializing_if = "is_default")]
     pub delete_replaced: bool,
+    /// In place: keep the present state as an undo point. Default: true. False requires `destroy`
+    /// if the VM has a TPM, and makes `delete_replaced` final for a caller who has that action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undo: Option<bool>,
     /// New VM: the host. Default: automatic placement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<Ref>,
@@ -80,9 +84,14 @@ pub struct VmRestore {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, Ref>,
     /// New VM: keep the MAC addresses, SMBIOS UUID, static IP addresses and cloud-init instance ID.
-    /// Refused if another VM has any of them. A restore in place always keeps them.
+    /// Refused if another VM has any of them. A restore in place always keeps them. The default
+    /// for a lost VM whose backup this cluster has made, which also gets its former ID.
     #[serde(default, skip_serializing_if = "is_default")]
     pub keep_identity: bool,
+    /// New VM: give it a new identity, even if the original VM is lost or in the trash. The default
+    /// while the original exists, and for the backups of other clusters.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copy: bool,
     /// Finish as soon as the VM can start, and copy the disks in the background. Until the copy is
     /// complete, the VM depends on the backup target. Cannot be combined with `delete_replaced`.
     #[serde(default, skip_serializing_if = "is_default")]

@@ -34,6 +34,11 @@ pub const GUARDED: &[&str] = &[
 /// The further operations that a dry run supports. Their handlers do nothing before their command.
 const EXPLICIT: &[&str] = &[
     "backup_schedule_delete",
+    "image_delete",
+    "template_delete",
+    "trash_empty",
+    "trash_restore",
+    "vm_backup_delete",
     "vm_delete",
     "vm_kill",
     "vm_move",
@@ -107,7 +112,7 @@ pub struct PlannedRefusal {
 pub struct Effect {
     /// Type.
     pub kind: EffectKind,
-    /// ID of the VM, volume or network.
+    /// ID of the object.
     pub object: Uuid,
     /// The effect in words.
     pub message: String,
@@ -119,7 +124,7 @@ pub struct Effect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EffectKind {
-    /// Data is deleted or overwritten.
+    /// Data is moved to the trash, deleted for good or overwritten.
     Deletes,
     /// A guest is stopped or restarted.
     Stops,

@@ -376,6 +376,9 @@ pub struct Removal {
     pub task: TaskId,
     /// Cluster revision produced by this request.
     pub revision: u64,
+    /// Until when the object can be restored from the trash. Absent if the deletion is final.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restorable_until: Option<crate::units::Millis>,
 }
 
 /// A row of the table, without its types.

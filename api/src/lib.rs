@@ -89,6 +89,7 @@ pub mod syslog;
 pub mod system;
 pub mod tasks;
 pub mod templates;
+pub mod trash;
 pub mod ups;
 pub mod users;
 pub mod verification;

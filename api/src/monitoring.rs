@@ -56,6 +56,9 @@ pub struct StorageCapacity {
     /// The sum of the volumes' sizes in bytes. With thin volumes it can exceed the total size.
     #[serde(default)]
     pub provisioned_bytes: u64,
+    /// The space that emptying the trash would free, in bytes. An unmeasured volume counts in full.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub trash_bytes: u64,
     /// The size of the largest volume that can still be created, in bytes. Absent if there is no
     /// overcommit limit, and until the first measurement.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -360,8 +360,12 @@ pub struct Pool {
     pub kind: PoolKind,
     /// Lifecycle phase.
     pub phase: PoolPhase,
-    /// Number of volumes in the pool.
+    /// Number of volumes in the pool, without those in the trash.
     pub volumes: u32,
+    /// The space that emptying the trash would free, in bytes. An unmeasured volume counts in full.
+    /// Changes without an event or a new revision.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub trash_bytes: u64,
     /// Number of VMs that keep their state (UEFI variables, TPM state, saved memory) in the pool,
     /// but not their first disk.
     #[serde(default, skip_serializing_if = "crate::vms::is_default")]

@@ -57,8 +57,11 @@ pub struct ProjectUsage {
     pub vcpus: u64,
     /// Memory of all VMs.
     pub memory_mib: u64,
-    /// Provisioned size of all volumes and images.
+    /// Provisioned size of all volumes and images outside the trash.
     pub storage_mib: u64,
+    /// The same for the trash, which has an allowance of its own, equal to the storage quota.
+    #[serde(default, skip_serializing_if = "crate::vms::is_default")]
+    pub trash_mib: u64,
     /// Number of floating IPs.
     pub floating_ips: u64,
 }

@@ -7,8 +7,10 @@ use crate::names::Name;
 use crate::schema::ToSchema;
 use crate::units::Millis;
 
-/// Most snapshots of a VM.
+/// Most snapshots of a VM, apart from its undo points.
 pub const SNAPSHOTS_MAX: usize = 32;
+/// Most undo points of a VM.
+pub const UNDO_POINTS_MAX: usize = 32;
 /// Maximum length of a snapshot's description, in bytes.
 pub const DESCRIPTION_LEN_MAX: usize = 1024;
 /// The longest lifetime of a snapshot that expires: 3650 days.
@@ -87,6 +89,9 @@ pub struct SnapshotRevert {
     pub discard_memory: bool,
     /// Restore the NICs' security groups, anti-spoofing and declared addresses. Implies `hardware`.
     pub security_groups: bool,
+    /// Keep the present state as an undo point. Default: true. False requires `destroy`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undo: Option<bool>,
 }
 
 /// The effect of a revert on a VM's configuration.
@@ -100,6 +105,9 @@ pub struct SnapshotRevertPreview {
     /// The ways in which the revert can harm the guest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Why the revert could not be undone. Absent if an undo point keeps the present state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub irreversible: Option<String>,
 }
 
 /// Consistency of a snapshot.
@@ -143,4 +151,8 @@ pub struct Snapshot {
     /// The schedule whose retention applies to the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<ScheduleId>,
+    /// Whether this is an undo point: the state that a revert or a restore in place has replaced.
+    /// Deleting it or shortening its lifetime requires `destroy`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub undo: bool,
 }

@@ -87,6 +87,9 @@ pub struct StoredVm {
     /// The cluster awaits the confirmation of a restore, and has another definition of this VM.
     /// Registering the VM replaces its settings, its list of disks and its snapshots.
     pub registered: bool,
+    /// The VM was in the trash. Registering it undoes the deletion, and turns its autostart off.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trashed: bool,
 }
 
 impl StoredVm {
@@ -101,6 +104,7 @@ impl StoredVm {
             snapshots: Vec::new(),
             networks: Vec::new(),
             registered: false,
+            trashed: false,
         }
     }
 }

@@ -121,6 +121,8 @@ pub enum TaskKind {
     ClusterVerify,
     /// Running a recovery plan: a test, a failover or a failback. The task's object is the plan.
     RecoveryRun,
+    /// Purging entries of the trash. The task's object is the first of them.
+    TrashEmpty,
 }
 
 /// Task status.

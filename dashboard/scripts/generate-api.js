@@ -15,10 +15,11 @@ for (const [path, methods] of Object.entries(document.paths)) {
   }
 }
 // `vm_setting_list` supplies the other bounds of settings.
-const { DryRun, Name, ScsiAddress } = document.components.schemas;
+const { DryRun, Name, ScsiAddress, TrashEmpty } = document.components.schemas;
 const range = ({ minimum, maximum }) => JSON.stringify({ min: minimum, max: maximum });
 const bounds = `export const NAME_LENGTH_MAX = ${Name.maxLength};
 export const DRY_RUN_REQUESTS_MAX = ${DryRun.properties.requests.maxItems};
+export const PURGE_MAX = ${TrashEmpty.properties.entries.maxItems};
 export const SCSI_CONTROLLERS = ${range(ScsiAddress.properties.controller)};
 export const SCSI_TARGETS = ${range(ScsiAddress.properties.target)};
 `;

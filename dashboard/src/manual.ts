@@ -46,6 +46,7 @@ export const PAGE_SECTIONS: Record<string, string> = {
   "/pools/*": "operating/storage.html#space",
   "/volumes": "operating/storage.html#volumes",
   "/images": "operating/storage.html#images",
+  "/trash": "operating/trash.html",
   "/backups": "operating/backups.html",
   "/backups/schedules": "operating/backups.html#schedules-and-retention",
   "/backups/targets": "operating/backups.html#targets",

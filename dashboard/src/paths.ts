@@ -23,6 +23,7 @@ export const paths = {
   localStorage: (host: string) => `/pools/local/${encodeURIComponent(host)}`,
   volumes: "/volumes",
   images: "/images",
+  trash: "/trash",
   backups: "/backups",
   backupsTab: (tab: string) => `/backups/${tab}`,
   backupFiles: (backup: string) => `/backups/${encodeURIComponent(backup)}/files`,

@@ -1,6 +1,5 @@
 import { lazy } from "react";
 import { Route, Switch } from "wouter";
-import { ImagesPage } from "~/pages/ImagesPage";
 import { NotFoundPage } from "~/pages/NotFoundPage";
 import { TasksPage } from "~/pages/TasksPage";
 import { TimelinePage } from "~/pages/TimelinePage";
@@ -77,6 +76,8 @@ const SecurityGroupsPage = lazy(async () => ({
 const TemplatesPage = lazy(async () => ({
   default: (await import("~/pages/TemplatesPage")).TemplatesPage,
 }));
+const ImagesPage = lazy(async () => ({ default: (await import("~/pages/ImagesPage")).ImagesPage }));
+const TrashPage = lazy(async () => ({ default: (await import("~/pages/TrashPage")).TrashPage }));
 const TokensPage = lazy(async () => ({ default: (await import("~/pages/TokensPage")).TokensPage }));
 const UsersPage = lazy(async () => ({ default: (await import("~/pages/UsersPage")).UsersPage }));
 const ResourcePoolsPage = lazy(async () => ({
@@ -126,6 +127,7 @@ export function Routes() {
       <Route path="/pools/:id">{({ id }) => <PoolPage id={decodeURIComponent(id)} />}</Route>
       <Route path={paths.volumes} component={VolumesPage} />
       <Route path={paths.images} component={ImagesPage} />
+      <Route path={paths.trash} component={TrashPage} />
       <Route path="/backups/:id/files">
         {({ id }) => <BackupFilesPage id={decodeURIComponent(id)} />}
       </Route>

@@ -239,7 +239,7 @@ class Build:
         if self.unfinished_template:
             # Neither the template nor the VM can be deleted during the copy.
             self.wait("the disk copy", self.copied_template, interruptible=False)
-            lqx("template", "delete", self.unfinished_template)
+            discard("template", self.unfinished_template)
 
     def delete(self, noun: str, name: str) -> None:
         for found in [it for it in lqx(noun, "list") if it["name"] == name]:
@@ -247,7 +247,7 @@ class Build:
                 # A stopped VM refuses this. If the VM keeps running, the deletion reports it.
                 with contextlib.suppress(CommandError):
                     lqx("vm", "power-off", found["id"])
-            lqx(noun, "delete", found["id"], self.timeout)
+            discard(noun, found["id"], self.timeout)
 
     def options(self, *names: str) -> list[str]:
         """The `lqx` options for those of the named variables that are set."""
@@ -275,6 +275,17 @@ class Build:
                 sleep_unless_interrupted(POLL_SECONDS)
             else:
                 time.sleep(POLL_SECONDS)
+
+
+def discard(noun: str, *arguments: str) -> None:
+    """Deletes a temporary object. Without the `destroy` action, it goes to the trash."""
+    try:
+        lqx(noun, "delete", "--purge", *arguments)
+    except CommandError as error:
+        # Status 1 is a refusal, and 2 comes from an `lqx` that has no trash.
+        if error.status not in (1, 2):
+            raise
+        lqx(noun, "delete", *arguments)
 
 
 def import_image(source: str, kind: str) -> str:

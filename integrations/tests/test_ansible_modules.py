@@ -282,6 +282,14 @@ def test_delete_volumes_deletes_only_the_vms_own_wherever_it_is_interrupted(task
     assert writes == 2
 
 
+def test_a_deletion_goes_to_the_trash_unless_it_purges(tasks):
+    for name, purge in (("binned", False), ("shredded", True)):
+        tasks.changed("vm", name=name, disk_size="8M", pool="nas", **SMALL)
+        tasks.converge("vm", name=name, state="absent", delete_volumes=True, purge=purge)
+    names = [it["name"] for it in tasks.api.get("trash")["items"]]
+    assert [it for it in names if it.startswith(("binned", "shredded"))] == ["binned"]
+
+
 def test_a_deletion_in_progress_is_awaited(client):
     # The simulated hosts delete at once, so this test scripts the API's replies.
     task = Mock(check_mode=False)

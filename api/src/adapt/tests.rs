@@ -44,8 +44,8 @@ fn without_a_stand_in_the_nearest_optional_part_is_removed() {
 fn each_required_enum_has_a_stand_in_or_may_hide_its_object() {
     // A wrong value of these would misdescribe the whole object.
     let hiding = "Action AlertMetric BackupTiming ChangeOp ClusterRiskKind CpuRegister FindingKind \
-        InstallPhase Mode Noun Placement PowerPolicy ProviderProtocol ProviderSettings RiskKind \
-        RuleDirection ScheduleAction ScopeKind SubjectKind WebhookFormat";
+        InstallPhase Mode Noun ObjectKind Placement PowerPolicy ProviderProtocol ProviderSettings \
+        RiskKind RuleDirection ScheduleAction ScopeKind SubjectKind WebhookFormat";
     let document = crate::openapi::document();
     let current = adapter();
     let mut pending: Vec<&Value> = (document["paths"].as_object().unwrap().values())

@@ -189,6 +189,22 @@ impl Client {
         self.call(&table::vm_delete, &[&vm], &query, &()).await
     }
 
+    /// Deletes a program's own temporary object through an endpoint that takes `purge`:
+    /// permanently if the caller may do so, and otherwise to the trash.
+    pub async fn discard<R: table::ReplyBody>(
+        &self,
+        endpoint: &table::Endpoint<table::NoBody, R>,
+        object: impl Display + Sync,
+    ) -> Result<R::Value, ClientError> {
+        use crate::ErrorCode::{BadRequest, Forbidden};
+        match self.call(endpoint, &[&object], &[("purge", 1)], &()).await {
+            // A host of 0.6.0 does not know the parameter.
+            Err(error) if matches!(error.code(), Some(Forbidden | BadRequest)) => {}
+            result => return result,
+        }
+        self.call(endpoint, &[&object], &[], &()).await
+    }
+
     /// Revokes a token.
     pub async fn token_delete(&self, token: TokenId) -> Result<(), ClientError> {
         self.call(&table::token_delete, &[&token], &[], &()).await

@@ -26,6 +26,7 @@ mod networks;
 mod operations;
 mod sites;
 mod storage;
+mod trash;
 mod vms;
 
 use super::Info;
@@ -57,6 +58,7 @@ groups! {
     encryption: encryption_endpoint_names,
     networks: networks_endpoint_names,
     vms: vms_endpoint_names,
+    trash: trash_endpoint_names,
     imports: imports_endpoint_names,
     sites: sites_endpoint_names,
     operations: operations_endpoint_names,

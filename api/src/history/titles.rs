@@ -66,6 +66,7 @@ const TITLES: &[(&str, &str)] = &[
     ("system_recover", "Recover cluster"),
     ("system_restore", "Restore cluster backup"),
     ("system_restore_check", "Check cluster backup"),
+    ("trash_restore", "Restore from trash"),
     ("ups_add", "Add UPS"),
     ("ups_policy_set", "Set UPS shutdown policy"),
     ("ups_remove", "Remove UPS"),

@@ -29,6 +29,8 @@ fn every_noun_has_the_same_verbs() {
             "lqx import snapshot" => "ls",
             // Keys are set and unset, and their values are never shown.
             "lqx vm guestinfo" => "ls",
+            // Deletions create entries, and `empty` removes them.
+            "lqx trash" => "ls",
             // Other commands create tasks, and the cluster expires them.
             "lqx task" => "ls show get info",
             // The schedule creates and deletes these backups.

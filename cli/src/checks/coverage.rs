@@ -69,8 +69,8 @@ fn code(path: &Path) -> String {
     lines.filter(|line| !line.starts_with("//")).collect()
 }
 
-/// A client method has the name of its endpoint, perhaps with `_with`. The compiler reports
-/// unreachable callers.
+/// A command names the endpoint, or calls the client method of that name, perhaps with `_with`.
+/// The compiler reports unreachable callers.
 #[test]
 fn every_endpoint_has_a_command_or_a_reason() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -78,9 +78,8 @@ fn every_endpoint_has_a_command_or_a_reason() {
     let endpoints = api::endpoints::all().into_iter().map(|info| info.name);
     let mut unused: Vec<_> = endpoints
         .filter(|name| {
-            !["(", "_with("]
-                .iter()
-                .any(|it| code.contains(&format!(".{name}{it}")))
+            let uses = [(".", "("), (".", "_with("), ("&endpoints::", ",")];
+            !(uses.iter()).any(|(before, after)| code.contains(&format!("{before}{name}{after}")))
         })
         .collect();
     let mut excused: Vec<_> = WITHOUT_COMMAND.iter().map(|(name, _)| *name).collect();

@@ -11,8 +11,10 @@ use api::ErrorCode;
 use api::appliances::Appliance;
 use api::appliances::vmware::check_folder;
 use api::client::Client;
+use api::endpoints;
 use api::images::{Image, ImageCreate, ImageFormat, ImageKind, ImagePhase, ImageUpdate};
 use api::names::{Name, Ref};
+use api::projects::ObjectKind;
 use api::units::Mib;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -20,6 +22,7 @@ use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 
 use self::source::Source;
+use super::deletion::{Deletion, Request};
 use crate::args::{Wait, choices};
 use crate::failure::Failure;
 use crate::names::{self, Names};
@@ -57,10 +60,12 @@ pub(super) enum Command {
         /// New name
         name: Name,
     },
-    /// Delete an unused image
+    /// Move an unused image to the trash
     Delete {
         /// Image name or ID
         image: Ref,
+        #[command(flatten)]
+        deletion: Deletion,
         #[command(flatten)]
         wait: Wait,
     },
@@ -168,8 +173,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
                 format!("image {image} renamed to {}", renamed.name),
             )
         }
-        Command::Delete { image, wait } => {
-            let removal = client.image_delete(&image).await?;
+        Command::Delete {
+            image,
+            deletion,
+            wait,
+        } => {
+            let request = Request::new(&endpoints::image_delete, ObjectKind::Image, &image);
+            let Some(deletion) = deletion.confirm(client, request, output).await? else {
+                return Ok(());
+            };
+            let removal = deletion.send().await?;
+            deletion.note_outcome(removal.id, removal.restorable_until);
             let what = format!("image {image}");
             output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
         }

@@ -9,6 +9,7 @@ mod backup;
 mod balancing;
 mod certificate;
 mod cluster;
+mod deletion;
 mod dry_run;
 mod email;
 mod encryption;
@@ -40,6 +41,7 @@ mod task;
 mod timeline;
 mod token;
 mod totp;
+mod trash;
 mod ups;
 mod usage;
 mod user;
@@ -162,6 +164,9 @@ enum Command {
     /// Manage volumes (virtual disks and shared folders)
     #[command(subcommand)]
     Volume(volume::Command),
+    /// Restore deleted VMs, volumes, templates, images and backups, or delete them permanently
+    #[command(subcommand)]
+    Trash(trash::Command),
     /// Manage storage pools (datastores)
     #[command(subcommand)]
     Pool(pool::Command),
@@ -334,6 +339,7 @@ pub(crate) async fn run(options: Options) -> Result<(), Failure> {
         Command::Import(command) => import::run(profile, command, output).await,
         Command::Image(command) => image::run(&profile.client()?, command, output).await,
         Command::Volume(command) => volume::run(&profile.client()?, command, output).await,
+        Command::Trash(command) => trash::run(&profile.client()?, command, output).await,
         Command::Pool(command) => pool::run(&profile.client()?, command, output).await,
         Command::Encryption(command) => encryption::run(&profile.client()?, command, output).await,
         Command::ResourcePool(command) => {

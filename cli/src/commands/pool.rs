@@ -211,6 +211,10 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             };
             details
                 .add("Volumes", pool.volumes)
+                .each(
+                    "Trash",
+                    (pool.trash_bytes > 0).then(|| size::bytes(pool.trash_bytes)),
+                )
                 .each("Encryption", pool.encryption_required.then_some("required"))
                 .each("VM state", vm_state)
                 .each("Evacuation", pool.evacuation.iter().map(|it| &it.activity))

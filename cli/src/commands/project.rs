@@ -208,7 +208,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             for (label, value) in labels.into_iter().zip(usage(&project)) {
                 details.add(label, value);
             }
-            details.each(
+            let trash = Some(Mib(project.usage.trash_mib)).filter(|it| it.0 > 0);
+            details.each("Trash", trash.map(size::mib)).each(
                 "Encryption",
                 project.encryption_required.then_some("required"),
             );

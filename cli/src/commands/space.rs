@@ -65,6 +65,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
         "provisioned",
         "available",
         "limit",
+        "trash",
     ];
     let measured = all.iter().map(|storage| {
         vec![
@@ -76,6 +77,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
             bytes(storage.provisioned_bytes),
             storage.available_bytes.map(bytes).unwrap_or_default(),
             percent(storage).unwrap_or_default(),
+            bytes(storage.trash_bytes),
         ]
     });
     let mut rows: Vec<_> = measured.collect();

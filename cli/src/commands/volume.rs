@@ -2,13 +2,16 @@
 
 use api::client::Client;
 use api::costs::PlannedRequest;
+use api::endpoints;
 use api::folders::VolumeKind;
 use api::names::{Name, Ref};
+use api::projects::ObjectKind;
 use api::units::Mib;
 use api::volumes::{Cloning, Volume, VolumeCreate, VolumeMove, VolumePhase, VolumeUpdate};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::dry_run::{self, Confirm};
+use super::deletion::{Deletion, Request};
+use super::dry_run;
 use super::image;
 use crate::args::Wait;
 use crate::failure::Failure;
@@ -84,12 +87,12 @@ pub(super) enum Command {
     /// A VM that writes to the volume must be stopped; starting it makes the export fail. The file
     /// appears only when it is complete.
     Export(super::export::ExportVolume),
-    /// Permanently delete a detached volume and its data
+    /// Move a detached volume to the trash
     Delete {
         /// Volume name or ID
         volume: Ref,
         #[command(flatten)]
-        confirm: Confirm,
+        deletion: Deletion,
         #[command(flatten)]
         wait: Wait,
     },
@@ -258,18 +261,15 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Export(options) => super::export::volume(client, options, output).await,
         Command::Delete {
             volume,
-            confirm,
+            deletion,
             wait,
         } => {
-            let planned = [PlannedRequest::new("volume_delete", &[("volume", &volume)])];
-            let question = format!("Delete volume {volume}?");
-            let Some(client) = &confirm
-                .ask(client, &planned, Some(&question), output)
-                .await?
-            else {
+            let request = Request::new(&endpoints::volume_delete, ObjectKind::Volume, &volume);
+            let Some(deletion) = deletion.confirm(client, request, output).await? else {
                 return Ok(());
             };
-            let removal = client.volume_delete(&volume).await?;
+            let removal = deletion.send().await?;
+            deletion.note_outcome(removal.id, removal.restorable_until);
             let what = format!("volume {volume}");
             output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
         }

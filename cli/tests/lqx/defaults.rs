@@ -53,7 +53,7 @@ fn a_dry_run_names_what_a_deletion_takes() {
     let lab = Lab::start(1);
     lab.ok(&format!("vm create db {SMALL} --tpm"));
     lab.ok("vm snapshot create db before");
-    let cost = lab.ok("vm delete db --volumes --dry-run");
+    let cost = lab.ok("vm delete db --volumes --purge --dry-run");
     for lost in [
         "VM `db`",
         "TPM state",

@@ -62,7 +62,9 @@ fn a_task_on_a_lost_host_says_why_it_waits_and_the_removal_names_its_losses() {
     assert!(eventually(|| lab
         .ok("alerts")
         .contains("`dev-3` is unreachable")));
-    let output = lab.spawn("volume delete spare --timeout 1").exits(4);
+    let output = lab
+        .spawn("volume delete spare --timeout 1 --purge")
+        .exits(4);
     assert!(output.contains("waiting since") && output.contains("host `dev-3` is unreachable"));
 
     lab.prints(1, "vm start local", "host `dev-3` is unreachable");
@@ -99,7 +101,7 @@ fn removing_a_host_copies_the_images_that_only_it_stores() {
     let lab = Lab::start(2);
     lab.ok("vm create base --memory 64M --disk-size 8M --host dev-2");
     lab.ok("template create gold --from-vm base");
-    lab.ok("vm delete base --volumes");
+    lab.ok("vm delete base --volumes --purge");
     lab.prints(0, "host delete dev-2 --dry-run", "can be removed");
     lab.ok("host delete dev-2");
     assert_eq!(lab.names("host list"), ["dev-1"]);

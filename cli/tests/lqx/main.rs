@@ -49,6 +49,7 @@ mod space;
 mod support;
 mod tasks;
 mod templates;
+mod trash;
 mod ups;
 mod users;
 mod vcenter;

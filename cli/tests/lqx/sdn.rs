@@ -148,7 +148,7 @@ fn addresses_return_with_restored_vms_in_any_order() {
     lab.ok("vm create db --disk-size 1M --network app");
     let [web, db] = ["web", "db"].map(|vm| {
         let backup = lab.json(&format!("backup create {vm}"));
-        lab.ok(&format!("vm delete {vm} --volumes"));
+        lab.ok(&format!("vm delete {vm} --volumes --purge"));
         let id = backup["id"].as_str().unwrap();
         format!("backup restore {id} --name {vm} --keep-identity")
     });
@@ -160,7 +160,7 @@ fn addresses_return_with_restored_vms_in_any_order() {
         ["10.1.0.2", "10.1.0.3", "10.1.0.4"]
     );
 
-    lab.ok("vm delete db --volumes");
+    lab.ok("vm delete db --volumes --purge");
     lab.ok("vm cloud-init set new --ip 10.1.0.3/24");
     let conflict = "VM `new` already has the address 10.1.0.3";
     lab.prints(1, &db, conflict);

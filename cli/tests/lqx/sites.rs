@@ -21,7 +21,7 @@ use api::sites::ReplicaRole;
 use api::vms::VmPhase;
 
 use self::fixture::{Site, Sites, pair, traffic, wait, wait_for};
-use crate::backups::files_below;
+use crate::backups::{PASSPHRASE, add_target, files_below};
 
 const MIB: usize = 1 << 20;
 
@@ -114,6 +114,54 @@ fn a_planned_failover_and_its_failback_lose_nothing_and_send_only_changes() {
     assert_eq!(main.guest("web").vm.id, original.id);
     assert_eq!(main.replica("web").unwrap().saved_backup, None);
     assert_eq!(dr.vm("web").unwrap().phase, VmPhase::Stopped);
+}
+
+#[test]
+fn a_lost_vm_that_is_restored_is_the_same_vm_at_both_sites() {
+    let Sites { main, dr } = &Sites::protecting_web();
+    add_target(main, PASSPHRASE, 0);
+    main.ok("vm create app --memory 64M --start-after web");
+    main.ok("schedule create nightly --action snapshot --vms web --at 03:00 --keep-last 1");
+    let back_up = || {
+        main.json("backup create web")["id"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    };
+    let older = back_up();
+    let in_backup = main.guest("web").change(0);
+    let restore = format!("backup restore {} --name web --start", back_up());
+    let newest = main.guest("web").change(2);
+    main.ok("site sync dr");
+    let lost = main.guest("web").vm;
+    main.ok("vm power-off web");
+    main.ok("vm delete web --volumes");
+    main.prints(1, &restore, "lqx trash restore");
+    main.ok("trash empty web --yes");
+
+    main.ok(&restore);
+    let web = main.guest("web");
+    web.assert_holds(&in_backup);
+    assert_eq!((web.vm.id, web.vm.uuid), (lost.id, lost.uuid));
+    assert_eq!(main.vm("app").unwrap().start_after, [lost.id]);
+    let schedule = main.json("schedule show nightly");
+    assert_eq!(schedule["selected_vms"][0], lost.id.to_string());
+
+    dr.wait_for_alert("replication_review");
+    main.ok("site sync dr");
+    assert_eq!(dr.names("site status"), ["web"]);
+    let pinned = dr.names("backup list");
+    assert_eq!(pinned.len(), 1, "{pinned:?}");
+    dr.ok(&format!(
+        "backup restore {} --name saved --start",
+        pinned[0]
+    ));
+    dr.guest("saved").assert_holds(&newest);
+
+    main.ok("vm power-off web");
+    main.ok(&format!("backup restore {older} --in-place --dry-run"));
+    dr.recovery("failover main --planned --yes");
+    dr.guest("web").assert_holds(&in_backup);
 }
 
 /// Sends a request to a site's peer routes, and returns the HTTP status.

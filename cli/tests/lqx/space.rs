@@ -82,8 +82,39 @@ fn a_disk_with_snapshots_is_grown_cloned_and_reverted_while_its_vm_runs() {
     assert!(eventually(|| lab.json("vm show web")["phase"] == "running"));
     lab.ok("vm stop web --no-force");
     assert_holds(&lab, "web-disk0", &reverted);
-    lab.ok("vm delete web --volumes");
+    lab.ok("vm delete web --volumes --purge");
     assert!(eventually(|| files(&lab, "dev-2/data").is_empty()));
+}
+
+#[test]
+fn a_revert_and_a_restore_in_place_are_undone() {
+    let (lab, reverted) = lab_with_snapshot();
+    let add = "backup target add vault --nfs 127.0.0.1:/backups --passphrase-stdin";
+    lab.spawn(add).input("a long passphrase\n").exits(0);
+    let backup = lab.json("backup create web")["id"].clone();
+    let mut latest = reverted.clone();
+    write(&lab, "dev-2", &mut latest, 1, 2);
+    lab.prints(1, "vm undo web", "no undo point");
+
+    lab.ok("vm start web");
+    lab.prints(0, "vm snapshot revert web first", "`lqx vm undo web`");
+    lab.prints(0, "vm snapshot list web", "undo point");
+    lab.ok("vm power-off web");
+    assert_holds(&lab, "web-disk0", &reverted);
+    lab.ok("vm snapshot delete web first");
+    lab.ok("vm undo web");
+    assert_holds(&lab, "web-disk0", &latest);
+
+    let disks = lab.json("vm show web")["disks"].clone();
+    let restore = format!("backup restore {} --in-place", backup.as_str().unwrap());
+    lab.prints(0, &format!("{restore} --delete-replaced"), "`lqx vm undo web`");
+    assert_holds(&lab, "web-disk0", &reverted);
+    assert_eq!(lab.names("volume list"), ["web-disk0"]);
+    lab.prints(0, "vm undo web --no-undo --dry-run", "would be deleted");
+    lab.ok("vm undo web");
+    let volume = &disks[0]["volume"];
+    assert_eq!(&lab.json("vm show web")["disks"][0]["volume"], volume);
+    assert_holds(&lab, volume.as_str().unwrap(), &latest);
 }
 
 #[test]
@@ -100,7 +131,7 @@ fn a_stopped_vm_moves_with_its_snapshots_and_is_deleted_with_them() {
     lab.prints(0, "vm move web --to dev-1", "moved to dev-1");
     assert!(eventually(|| files(&lab, "dev-2/data").is_empty()));
     assert_holds(&lab, "web-disk0", &contents);
-    lab.ok("vm delete web");
+    lab.ok("vm delete web --purge");
     assert!(eventually(|| files(&lab, "dev-1/data").len() == 1));
     assert_holds(&lab, "web-disk0", &contents);
 }
@@ -132,7 +163,7 @@ fn operations_end_cleanly_when_the_host_restarts_during_them() {
         interrupt(&mut lab, "vm clone web copy");
         assert_holds(&lab, "copy-disk0", &contents);
         assert!(eventually(|| snapshots(&lab) == ["first", "second"]));
-        lab.ok("vm delete copy --volumes");
+        lab.ok("vm delete copy --volumes --purge");
 
         assert!(eventually(|| lab.json("vm show web")["phase"] == "running"));
         lab.ok("vm stop web");
@@ -144,7 +175,7 @@ fn operations_end_cleanly_when_the_host_restarts_during_them() {
         };
         assert!(eventually(|| files(&lab, other).is_empty()));
         assert_holds(&lab, "web-disk0", &contents);
-        interrupt(&mut lab, "vm delete web");
+        interrupt(&mut lab, "vm delete web --purge");
         assert!(lab.names("vm list").is_empty());
         assert!(eventually(|| files(&lab, owner).len() == 1));
         assert_holds(&lab, "web-disk0", &contents);

@@ -128,12 +128,12 @@ fn a_template_keeps_the_disks_and_uefi_variables_of_its_vm() {
     assert_eq!(full["cloud_init"], Value::Null);
 
     // The image outlives the template for as long as a linked clone needs it.
-    lab.ok("template delete golden");
+    lab.ok("template delete golden --purge");
     lab.ok("vm start web");
     lab.ok("vm power-off web");
     assert_eq!(lab.names("image list"), ["debian.raw", "golden-disk0"]);
-    lab.ok("vm delete web");
-    lab.ok("volume delete web-disk0");
+    lab.ok("vm delete web --purge");
+    lab.ok("volume delete web-disk0 --purge");
     assert!(eventually(|| lab.names("image list") == ["debian.raw"]));
     assert!(!base.exists());
 }

@@ -203,6 +203,8 @@ fn a_run_outlives_its_client_and_acts_as_its_user() {
 
     let run = wait_until(&lab, |it| it.ended_at.is_some());
     assert!(run.report.completed && run.error.is_none(), "{run:#?}");
+    assert!(lab.names("trash list").is_empty());
+    assert!(!lab.json("alerts").to_string().contains("many_purges"));
     let client = lab.cluster.client(1).unwrap();
     let tasks = lab.runtime.block_on(client.task_list(Some(1000))).unwrap();
     let newest = |kind: TaskKind| tasks.items.iter().find(|it| it.kind == kind).unwrap();

@@ -99,7 +99,7 @@ fn uefi_variables_survive_a_change_of_the_first_disk() {
     lab.ok("volume move b --pool two");
     assert_eq!(fs::read(&two).unwrap(), b"marked");
     lab.ok("vm disk remove web b");
-    lab.ok("vm delete web");
+    lab.ok("vm delete web --purge");
     assert!(!one.exists() && !two.exists());
 }
 

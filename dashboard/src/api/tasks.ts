@@ -16,6 +16,13 @@ export interface Work {
   tasks?: string[];
   check?: () => Promise<void>;
   doneText?: () => Promise<string | undefined>;
+  undo?: () => Promise<Undo>;
+}
+
+/** Whether and how a completed request can be undone. */
+export interface Undo {
+  text: string;
+  run?: () => unknown;
 }
 
 type Observer = (task: Task) => void;
@@ -30,6 +37,12 @@ export const withCheck = async <T>(request: Promise<T>, check: () => Promise<voi
 export const withDoneText = async <T>(request: T | Promise<T>, doneText: Work["doneText"]) => ({
   ...(await request),
   doneText,
+});
+
+/** Offers Undo in the notification of a success. */
+export const withUndo = async <T>(request: T | Promise<T>, undo: Work["undo"]) => ({
+  ...(await request),
+  undo,
 });
 
 /**

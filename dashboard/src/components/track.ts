@@ -3,7 +3,8 @@ import { describeError } from "~/api/errors";
 import { refreshQueries } from "~/api/refresh";
 import { finishTasks, type Work } from "~/api/tasks";
 import { withQuotes } from "~/format/text";
-import { showToast } from "~/ui/Toasts";
+import { Button } from "~/ui/Button";
+import { dismissToast, showToast } from "~/ui/Toasts";
 import { RemedyButton } from "./RemedyButton";
 
 /** Follows a request and its tasks in a notification. Never rejects. */
@@ -17,8 +18,16 @@ export async function track(title: string, request: unknown) {
       if (detail !== shown) showToast({ state: "running", title, detail }, id);
       shown = detail;
     });
-    const detail = (await (response as Work | undefined)?.doneText?.()) ?? "Completed";
-    showToast({ state: "done", title, detail }, id);
+    const work = response as Work | undefined;
+    const done = (await work?.doneText?.()) ?? "Completed";
+    // The request has succeeded, even if this lookup fails.
+    const undo = await work?.undo?.().catch(() => undefined);
+    function onClick() {
+      dismissToast(id);
+      undo?.run?.();
+    }
+    const action = undo?.run && createElement(Button, { onClick }, "Undo");
+    showToast({ state: "done", title, detail: undo ? `${done}\n${undo.text}` : done, action }, id);
   } catch (error) {
     const { message, hint = "", remedy, task } = describeError(error);
     const detail = `${message} ${hint}`;

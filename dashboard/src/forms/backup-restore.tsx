@@ -2,28 +2,34 @@ import { useState } from "react";
 import { useUsableItems } from "~/api/access";
 import { api } from "~/api/client";
 import type { VmBackup, VmRestore } from "~/api/generated/schema";
-import { useApi } from "~/api/queries";
+import { useApi, useItems } from "~/api/queries";
+import { withUndo } from "~/api/tasks";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
 import { PoolField, poolRequest } from "~/components/PoolField";
+import { ActionButton } from "~/components/actions";
 import { ConditionNotice, WarningList } from "~/components/notices";
 import { HostField, NetworkField } from "~/components/object-fields";
 import { sentence } from "~/format/text";
 import { formatDateTime } from "~/format/time";
 import { NameField } from "~/forms/checked-fields";
+import { undoRevert } from "~/forms/snapshot-revert";
+import { restoreAction } from "~/forms/trash";
 import { InfoDialog, openDialog } from "~/ui/Dialog";
 import { FieldRow } from "~/ui/Field";
+import { Notice } from "~/ui/Notice";
 import { Checkbox, namedChoices, RadioCards, SelectField } from "~/ui/choice-fields";
 import { useForm } from "~/ui/use-form";
 
 export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
   const original = useApi("vm_get", { vm: backup.vm });
   const vm = original.isError ? undefined : original.data;
+  const deleted = useItems("trash_list").find(({ id }) => id === backup.vm);
   const { values, bind } = useForm({
     mode: "new" as "new" | "in_place",
     name: original.isError ? backup.vm_name : `${backup.vm_name.slice(0, 54)}-restored`,
     host: "",
     pool: "",
-    keep_identity: false,
+    identity: "",
     delete_replaced: false,
     instant: false,
     without_nics: false,
@@ -32,11 +38,14 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
   const [mapping, setMapping] = useState(new Map<string, string>());
   const [groupMapping, setGroupMapping] = useState(new Map<string, string>());
   const groups = useUsableItems("security_group_list", backup.project);
-  const { name, host, pool, keep_identity, instant, with_folders } = values;
+  const { name, host, pool, identity, instant, with_folders } = values;
   const without_nics = values.without_nics && values.mode === "new";
   const delete_replaced = values.delete_replaced && !instant;
   const replaced = values.mode === "in_place" ? vm : undefined;
   const time = formatDateTime(backup.created_at);
+  const periods = useApi("trash_settings_get").data;
+  const hasTrash = !!periods?.available && periods.retention_hours > 0;
+  const fate = `All changes to its disks since ${time} ${hasTrash ? "go to the trash" : "are lost"}.`;
   const body: VmRestore = {
     ...poolRequest(pool),
     instant,
@@ -44,7 +53,12 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
     networks: Object.fromEntries([...mapping].filter(([, network]) => network && !without_nics)),
     ...(values.mode === "in_place"
       ? { in_place: true, delete_replaced }
-      : { name, host: host || null, keep_identity }),
+      : {
+          name,
+          host: host || null,
+          keep_identity: identity === "keep",
+          copy: identity === "copy",
+        }),
   };
   const mappedGroups = [...groupMapping].filter(([, group]) => group && !without_nics);
   const mapped = {
@@ -69,27 +83,37 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           <WarningList title="Warnings" items={started.warnings.map(sentence)} />
         </InfoDialog>,
       );
-    return started;
+    return replaced ? withUndo(started, () => undoRevert(replaced)) : started;
   }
 
   return (
     <ConfirmDialog
       title={`Restore ${backup.vm_name}`}
-      description={`From the backup of ${time}.`}
+      description={`From the backup of ${time}.${replaced ? " It replaces the disks, virtual hardware, UEFI variables and TPM state." : ""}`}
       submit="Restore"
       danger={!!replaced}
-      losses={
-        replaced
-          ? [
-              `The current virtual hardware, UEFI variables and TPM state of ${replaced.name}`,
-              ...(delete_replaced ? [`All changes to its disks since ${time}`] : []),
-            ]
-          : []
+      requests={
+        replaced && [
+          {
+            operation: "vm_backup_restore_mapped",
+            parameters: { backup: backup.id },
+            body: JSON.stringify(mapped.body),
+          },
+        ]
       }
       typedName={replaced?.name}
       onSubmit={restore}
     >
       <ConditionNotice condition={backup.condition} />
+      {deleted && (
+        <Notice
+          tone="info"
+          title={`${deleted.name} is in the trash`}
+          action={<ActionButton {...restoreAction(deleted)} label="Restore that VM" />}
+        >
+          That state can be newer than the backup. To use the backup, restore it as a copy.
+        </Notice>
+      )}
       <RadioCards
         label="Destination"
         columns
@@ -163,17 +187,21 @@ export function BackupRestoreForm({ backup }: { backup: VmBackup }) {
           hint={
             instant
               ? "An instant restore keeps them, because it has not checked the backup yet."
-              : "By default, they are detached and kept."
+              : delete_replaced
+                ? fate
+                : "By default, they are detached and kept."
           }
           disabled={instant}
           {...bind("delete_replaced")}
           value={delete_replaced}
         />
       ) : (
-        <Checkbox
-          label="Keep the MAC addresses, IP addresses and UUID"
-          hint="Select this if the original VM no longer exists."
-          {...bind("keep_identity")}
+        <SelectField
+          label="MAC addresses, IP addresses and UUID"
+          hint="By default, a lost VM of this cluster returns as the same VM, with its ID. Otherwise the new VM is a copy."
+          none="Automatic"
+          choices={{ keep: "Keep those of the original", copy: "New, as a copy" }}
+          {...bind("identity")}
         />
       )}
       <WarningList title="Warnings" items={warnings.map(sentence)} />

@@ -93,8 +93,7 @@ export function VmConvertForm({ vm }: { vm: Vm }) {
         hint={
           isKept
             ? "A VM that has snapshots or is not stopped is always kept."
-            : (whyNotDeleted ??
-              "Otherwise the VM, its TPM state and its volumes are deleted after the copy.")
+            : (whyNotDeleted ?? "Otherwise the VM is deleted with its volumes after the copy.")
         }
         disabled={isKept || (values.keep && !!whyNotDeleted)}
         {...bind("keep")}

@@ -5,7 +5,7 @@ import type { Image } from "~/api/generated/schema";
 import { apiUrl } from "~/api/operations";
 import { useAllowed, useApi } from "~/api/queries";
 import { downloadUrl } from "~/api/transfer";
-import { destructiveAction } from "~/components/ConfirmDialog";
+import { deleteAction } from "~/components/DeleteDialog";
 import { ObjectLink } from "~/components/ObjectLink";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
@@ -89,7 +89,7 @@ function imagePhase({ phase, source_url, condition }: Image) {
 }
 
 function imageActions(image: Image): Action[] {
-  const { id, name, kind, size_bytes } = image;
+  const { id, name, kind } = image;
   return [
     ...(kind === "ova" ? [{ ...importOvaAction, dialog: <VmImportForm imageId={id} /> }] : []),
     {
@@ -104,11 +104,6 @@ function imageActions(image: Image): Action[] {
     }),
     sharingAction("image", image),
     moveToProjectAction("image", image),
-    destructiveAction({
-      name,
-      operation: "image_delete",
-      losses: [`The image ${name} (${formatBytes(size_bytes)}) on every host`],
-      onSubmit: () => api("image_delete", { image: id }),
-    }),
+    deleteAction({ object: image, operation: "image_delete", input: { image: id } }),
   ];
 }

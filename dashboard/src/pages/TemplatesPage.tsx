@@ -3,7 +3,7 @@ import { useState } from "react";
 import { api } from "~/api/client";
 import type { Template } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
-import { destructiveAction } from "~/components/ConfirmDialog";
+import { deleteAction } from "~/components/DeleteDialog";
 import { FormDialog } from "~/components/FormDialog";
 import { ObjectList } from "~/components/ObjectList";
 import { Page } from "~/components/Page";
@@ -60,7 +60,7 @@ export function TemplatesPage() {
 }
 
 function templateActions(template: Template): Action[] {
-  const { id, name, phase } = template;
+  const { id, phase } = template;
   return [
     {
       label: "Deploy",
@@ -77,13 +77,12 @@ function templateActions(template: Template): Action[] {
     },
     sharingAction("template", template),
     moveToProjectAction("template", template),
-    destructiveAction({
-      name,
+    deleteAction({
+      object: template,
       operation: "template_delete",
+      input: { template: id },
       description: "The VMs that were deployed from the template are not affected.",
-      losses: [`The template ${name}, and the disks that were copied to it`],
-      typedName: name,
-      onSubmit: () => api("template_delete", { template: id }),
+      erasesData: true,
     }),
   ];
 }

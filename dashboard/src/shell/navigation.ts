@@ -25,6 +25,7 @@ import {
   ServerIcon,
   SettingsIcon,
   ShieldIcon,
+  Trash2Icon,
   UsersIcon,
 } from "lucide-react";
 import type { Operation } from "~/api/operations";
@@ -118,6 +119,7 @@ const NAVIGATION: { title?: string; pages: Destination[] }[] = [
       { label: "Images", href: paths.images, icon: Disc3Icon, key: "i", needs: "image_list" },
       { label: "Backups", href: paths.backups, icon: ArchiveIcon, needs: "vm_backup_list" },
       { label: "Site recovery", href: paths.siteRecovery, icon: LifeBuoyIcon, needs: "site_list" },
+      { label: "Trash", href: paths.trash, icon: Trash2Icon, needs: "trash_list" },
     ],
   },
   {

@@ -11,6 +11,7 @@ interface Toast {
 }
 
 const DONE_VISIBLE_MS = 3000;
+const ACTION_VISIBLE_MS = 15_000;
 const ICONS = {
   running: <LoaderCircleIcon className="spin" />,
   done: <CircleCheckIcon data-tone="success" />,
@@ -25,11 +26,12 @@ let nextId = 0;
 export function showToast(toast: Toast, id = nextId++) {
   const kept = [...toasts.get()].filter(([, other]) => other.state !== "done");
   toasts.set(new Map(kept).set(id, toast));
-  if (["done", "cancelled"].includes(toast.state)) setTimeout(() => dismiss(id), DONE_VISIBLE_MS);
+  if (["done", "cancelled"].includes(toast.state))
+    setTimeout(() => dismissToast(id), toast.action ? ACTION_VISIBLE_MS : DONE_VISIBLE_MS);
   return id;
 }
 
-function dismiss(id: number) {
+export function dismissToast(id: number) {
   toasts.set(new Map([...toasts.get()].filter(([other]) => other !== id)));
 }
 
@@ -45,7 +47,12 @@ export function Toasts() {
             {action}
           </div>
           {state !== "done" && (
-            <Button variant="ghost" icon={XIcon} aria-label="Dismiss" onClick={() => dismiss(id)} />
+            <Button
+              variant="ghost"
+              icon={XIcon}
+              aria-label="Dismiss"
+              onClick={() => dismissToast(id)}
+            />
           )}
         </div>
       ))}

@@ -29,7 +29,8 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
   await expect(ui.menuItem("Remove")).toBeDisabled();
   await page.keyboard.press("Escape");
   await ui.choose("data", "Delete");
-  await expect(ui.dialog).toContainText("Volume “data” (128 MiB) would be deleted.");
+  await ui.fill({ "Delete permanently": true });
+  await expect(ui.dialog).toContainText("Volume “data” (128 MiB) would be deleted for good.");
   await ui.submit("Delete", { "Type “data” to confirm": "data" });
   await ui.choose("nas", "Remove");
   await ui.submit("Remove");
@@ -134,6 +135,6 @@ test("a disk that would end a VM's failover needs consent", async ({ page, ui, a
   await expect.poll(async () => (await api.vm("guarded")).disks).toHaveLength(2);
 
   // The other files share this cluster, and expect no shared pool.
-  await api.call("vm_delete", { vm: "guarded", volumes: 1 });
+  await api.call("vm_delete", { vm: "guarded", volumes: 1, purge: 1 });
   await api.call("pool_delete", { pool: "guard" });
 });

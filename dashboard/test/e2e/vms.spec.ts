@@ -36,8 +36,8 @@ test("deleting several VMs lists their snapshots", async ({ page, ui, api }) => 
   await page.goto("/vms?q=doomed-");
   await page.getByLabel("Select all").check();
   await ui.choose("the selection", "Delete");
-  await expect(ui.dialog).toContainText("VM “doomed-1” would be deleted.");
-  await expect(ui.dialog).toContainText("Snapshot “golden” of VM “doomed-2” would be deleted.");
+  await expect(ui.dialog).toContainText("VM “doomed-1” would be moved to the trash.");
+  await expect(ui.dialog).toContainText("VM “doomed-2” would be moved to the trash.");
   await ui.submit("Delete");
   await expect(page.getByText("No VMs match")).toBeVisible();
 });
@@ -111,8 +111,8 @@ test("hardware is edited, and deleting names the volumes that are lost", async (
   await ui.button("Shut down").click();
   await ui.submit("Shut down");
   await ui.choose("edited", "Delete");
-  await ui.fill({ "Also delete": true });
-  await expect(ui.dialog).toContainText("Volume “edited-disk0” (128 MiB) would be deleted.");
+  await ui.fill({ "Also delete": true, "Delete permanently": true });
+  await expect(ui.dialog).toContainText("Volume “edited-disk0” (128 MiB) would be deleted for good.");
   await expect(ui.button("Delete", ui.dialog)).toBeDisabled();
   await ui.submit("Delete", { "Type “edited” to confirm": "edited" });
   await expect
@@ -136,10 +136,12 @@ test("snapshots form a tree that can be reverted and cloned", async ({ page, ui,
   await expect(ui.dialog.getByLabel("Restore hardware")).toBeChecked();
   await ui.submit("Revert");
   await expect(snapshot("patched")).not.toContainText("You are here");
+  await expect(snapshot("patched")).toContainText("Undo point");
+  await expect(ui.button("Undo")).toBeVisible();
   await ui.choose("patched", "Delete");
   await ui.submit("Delete");
   await expect(snapshot("patched")).toBeHidden();
-  await ui.button("Clone").click();
+  await ui.button("Clone").first().click();
   await ui.submit("Clone");
   await expect(ui.heading("tree-clone")).toBeVisible();
 });

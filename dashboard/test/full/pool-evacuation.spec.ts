@@ -15,7 +15,7 @@ test("a pool is evacuated after a preview", async ({ page, ui, api }) => {
   await expect(ui.card("Notifications")).toContainText("Evacuate retiringCompleted");
   expect((await pool("successor")).volumes).toBe(1);
 
-  await api.call("volume_delete", { volume: "ledger" });
+  await api.call("volume_delete", { volume: "ledger", purge: 1 });
   for (const name of ["retiring", "successor"]) await api.call("pool_delete", { pool: name });
 });
 
@@ -30,7 +30,7 @@ test("VM state that stays in a pool is shown, and moved with a button", async ({
   await api.runVm("split", { disks });
   await api.call("vm_stop", { vm: "split" });
   await api.call("vm_disk_remove", { vm: "split", volume: "in-former" });
-  await api.call("volume_delete", { volume: "in-former" });
+  await api.call("volume_delete", { volume: "in-former", purge: 1 });
 
   await page.goto("/pools");
   await expect(ui.row("former")).toContainText("Has VM state");
@@ -40,7 +40,7 @@ test("VM state that stays in a pool is shown, and moved with a button", async ({
   await expect(ui.card("Notifications")).toContainText("Completed");
   await api.call("pool_delete", { pool: "former" });
 
-  await api.call("vm_delete", { vm: "split" });
-  await api.call("volume_delete", { volume: "in-current" });
+  await api.call("vm_delete", { vm: "split", purge: 1 });
+  await api.call("volume_delete", { volume: "in-current", purge: 1 });
   await api.call("pool_delete", { pool: "current" });
 });

@@ -50,7 +50,11 @@ test("a Windows Server VM made with the defaults is connected and protected", as
     await expect(ui.card("Notifications")).toContainText(`${action} dc-01Completed`);
   }
   await ui.choose("dc-01", "Delete");
-  await ui.submit("Delete", { "Also delete": true, "Type “dc-01” to confirm": "dc-01" });
+  await ui.submit("Delete", {
+    "Also delete": true,
+    "Delete permanently": true,
+    "Type “dc-01” to confirm": "dc-01",
+  });
   await expect.poll(async () => (await measured(api, "filer")).provisioned_bytes).toBe(0);
   await api.call("pool_overcommit_set", { pool: "filer", body: {} });
 });
@@ -94,7 +98,7 @@ test("local storage shows its contents, refuses too much and can be made thin", 
   await ui.link("homebound").click();
   await expect(ui.card("Availability")).toContainText(/Not protected.*volume “seeded”/);
   await expect(ui.card("Availability")).toContainText("After a host failureWait for the host");
-  await api.call("vm_delete", { vm: "homebound", volumes: 1 });
+  await api.call("vm_delete", { vm: "homebound", volumes: 1, purge: 1 });
   await api.call("host_overcommit_set", { host: "dev-2", body: {} });
 });
 
@@ -136,6 +140,7 @@ test("a running VM is reverted, then deleted with its snapshots", async ({ page,
 
   await api.call("vm_kill", { vm: "patch" });
   await ui.choose("patch", "Delete");
+  await ui.fill({ "Delete permanently": true });
   await expect(ui.dialog).toContainText(/Snapshot “clean”.*Snapshot “patched”/);
   await ui.submit("Delete");
   await expect(ui.card("Notifications")).toContainText("Delete patchCompleted");

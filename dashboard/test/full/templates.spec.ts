@@ -56,7 +56,7 @@ test("a VM is converted to a template and deployed with cloud-init", async ({ pa
   await ui.button("Create template").click();
   await ui.submit("Create", { Name: "second", "Disk image": "golden-disk0" });
   await ui.choose("shop base", "Delete");
-  await ui.submit("Delete", { "Type “shop base” to confirm": "shop base" });
+  await ui.submit("Delete");
   await expect(ui.row("shop base")).toBeHidden();
   await expect(ui.row("second")).toContainText("20 GiB");
   for (const vm of ["shop-1", "shop-2"]) {

@@ -136,6 +136,8 @@ mod tests {
             "schedule_update",
             "schedule_run",
             "schedule_delete",
+            // Its handler requires the actions that deleted the objects.
+            "trash_restore",
         ];
         for endpoint in api::endpoints::all() {
             if endpoint.writes()

@@ -11,9 +11,9 @@ use api::names::Ref;
 use api::projects::{ObjectKind, PROJECT_HEADER};
 use api::{ApiError, ErrorCode};
 use axum::http::HeaderMap;
-use hostd_state::State;
-use hostd_state::records::access::Restrictions;
+use hostd_state::records::access::{ObjectId, Restrictions};
 use hostd_state::rules::access::{Resource, Rights};
+use hostd_state::{Feature, State};
 use percent_encoding::percent_decode;
 use uuid::Uuid;
 
@@ -62,13 +62,20 @@ impl Admission {
         if rule != Rule::Public && !is_own_account {
             this.selected = this.project_in_header(state, headers)?;
         }
-        let Rule::Requires(action, target) = rule else {
-            return Ok(this);
-        };
-        this.resource = this.resolve_target(state, action, target, path.first_mut())?;
-        authorize(state, &this.rights, action, this.resource)?;
-        this.restrictions = this.restrictions_for(state, action);
+        if let Rule::Requires(action, target) = rule {
+            this.resource = this.resolve_target(state, action, target, path.first_mut())?;
+            authorize(state, &this.rights, action, this.resource)?;
+            this.restrictions = this.restrictions_for(state, action);
+        }
+        this.restrictions.no_destroy = rule != Rule::Public && this.lacks_destroy(state);
         Ok(this)
+    }
+
+    /// Makes the request one about an object that its handler has found and authorizes.
+    pub(super) fn enter(&mut self, state: &State, object: ObjectId) {
+        self.resource = self.enter_object(state, object.kind, object.id);
+        self.selected = Some(self.project);
+        self.restrictions.no_destroy = self.lacks_destroy(state);
     }
 
     /// Whether the caller may perform the action on the resource.
@@ -89,7 +96,8 @@ impl Admission {
             let object = state.object(kind, id);
             object.is_some_and(|it| it.project == project || it.shared)
         };
-        self.allows(state, Action::View, Resource::Object(kind, id))
+        !state.is_trashed(id)
+            && self.allows(state, Action::View, Resource::Object(kind, id))
             && self.selected.is_none_or(is_selected)
     }
 
@@ -123,6 +131,7 @@ impl Admission {
     ) -> Result<Option<Uuid>, ApiError> {
         let is_visible = |id: &Uuid| {
             state.object(kind, *id).is_some()
+                && !state.is_trashed(*id)
                 && self.allows(state, Action::View, Resource::Object(kind, *id))
         };
         let name = match reference {
@@ -139,6 +148,28 @@ impl Admission {
                 kind.noun()
             ))),
         }
+    }
+
+    /// An entry of the trash that the caller can view. Sharing an object does not show its entry.
+    pub(super) fn trash_entry(&self, state: &State, id: Uuid) -> Option<ObjectId> {
+        let kind = state.trash_entry(id).filter(|it| it.with.is_none())?.kind;
+        let resource = match kind {
+            ObjectKind::Vm => Resource::Object(kind, id),
+            _ => Resource::Project(state.object(kind, id)?.project),
+        };
+        (self.allows(state, Action::View, resource)).then_some(ObjectId { kind, id })
+    }
+
+    /// Like [`Self::find`], for the entries of the trash, of which several can have one name.
+    pub(super) fn find_in_trash(&self, state: &State, reference: &Ref) -> Vec<ObjectId> {
+        let projects = self.candidates(state);
+        let matching = state.trash_entries().filter(|(id, entry)| match reference {
+            Ref::Id(wanted) => id == wanted,
+            Ref::Name(name) => (state.object(entry.kind, *id))
+                .is_some_and(|it| it.name == name && projects.contains(&it.project)),
+        });
+        let visible = matching.filter_map(|(id, _)| self.trash_entry(state, id));
+        visible.collect()
     }
 
     /// The audit log's name for `object`: as the caller named it, after its project.
@@ -257,13 +288,36 @@ impl Admission {
             self.renamed = Some((text.clone(), name));
             return Ok(Some(id));
         }
-        // Handlers look names up in the default project.
-        let is_same_lookup =
-            matches!(reference, Ref::Id(_)) || self.selected.unwrap_or_default().is_default();
+        let entries = self.find_in_trash(state, &reference);
+        if let Some(entry) = entries.iter().find(|it| it.kind == kind) {
+            let which = match entries.len() {
+                1 => entry.id.to_string(),
+                _ => "ID".to_owned(),
+            };
+            return Err(ApiError {
+                hint: format!("it is in the trash; `lqx trash restore {which}` brings it back"),
+                ..not_found(noun, &reference)
+            });
+        }
+        // Handlers look names up in the default project, and would find a trashed object by its ID.
+        let is_same_lookup = match reference {
+            Ref::Id(id) => !state.is_trashed(id),
+            Ref::Name(_) => self.selected.unwrap_or_default().is_default(),
+        };
         match is_same_lookup && self.allows(state, action, Resource::Cluster) {
             true => Ok(None),
             false => Err(not_found(noun, &reference)),
         }
+    }
+
+    /// A request that is about no one project needs the action on the cluster. Hosts without the
+    /// trash cannot read the restriction.
+    fn lacks_destroy(&self, state: &State) -> bool {
+        let scope = match self.resource {
+            Resource::Project(_) | Resource::Object(..) => Resource::Project(self.project),
+            Resource::Cluster | Resource::Anywhere => Resource::Cluster,
+        };
+        state.has(Feature::Trash) && !self.allows(state, Action::Destroy, scope)
     }
 
     fn restrictions_for(&self, state: &State, action: Action) -> Restrictions {
@@ -281,6 +335,7 @@ impl Admission {
                 }
                 _ => None,
             },
+            ..Restrictions::default()
         }
     }
 }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::error::{bad_request, internal};
-use super::transient;
+use super::{kept_volumes, transient};
 use crate::auth::write_limits::Budget;
 use crate::auth::{Caller, From, audit, token};
 use crate::cluster::ProposeError;
@@ -180,6 +180,7 @@ impl Call {
         let bytes = serde_json::to_vec(&command).map_or(0, |json| json.len());
         budget.charge(bytes.saturating_sub(self.json.len()));
         let deadline = Instant::now() + transient::WAIT_MAX;
+        let merged_by = Instant::now() + kept_volumes::WAIT_MAX;
         loop {
             let meta = Meta {
                 guarded,
@@ -193,6 +194,12 @@ impl Call {
                     if !Box::pin(transient::passes(self, &command, deadline)).await? {
                         return Err(refused.into());
                     }
+                }
+                Err(ProposeError::Refused(refused))
+                    if refused.trashed_vm.is_some() && Instant::now() < merged_by =>
+                {
+                    let merge = kept_volumes::merge(self, object, &command, refused, merged_by);
+                    Box::pin(merge).await?;
                 }
                 decided => return Ok(decided?),
             }
@@ -229,7 +236,7 @@ impl Call {
         }
     }
 
-    fn audit_record(&self, object: &str, outcome: &str) -> api::users::AuditRecord {
+    pub(super) fn audit_record(&self, object: &str, outcome: &str) -> api::users::AuditRecord {
         let object = (self.context).read(|state| self.admission.audited(state, object));
         let (caller, from) = (&self.caller, self.from);
         let mut record = audit::record(caller, from, self.endpoint, &object, self.request, outcome);

@@ -116,6 +116,7 @@ impl Call {
             id,
             task: task_of(&outcome)?,
             revision,
+            restorable_until: None,
         };
         Reply::json(&removal, revision)
     }

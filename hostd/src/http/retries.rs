@@ -7,13 +7,14 @@ use api::ApiError;
 use api::endpoints::{
     BodyKind, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_LEN_MAX, Info, Method, Removal, Schemas,
 };
+use api::units::Millis;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use hostd_state::{Idempotency, Outcome};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::call::Reply;
+use super::call::{Call, Reply};
 use super::context::Context;
 use super::error::bad_request;
 use crate::auth::Caller;
@@ -24,6 +25,8 @@ pub(super) struct FirstAttempt {
     revision: u64,
     digest: String,
     outcome: Outcome,
+    /// Set if the outcome's object is in the trash.
+    restorable_until: Option<Millis>,
 }
 
 /// Finds the first attempt of a request that could have renamed or deleted something.
@@ -39,10 +42,12 @@ pub(super) fn first_attempt(
     let key = headers.get(IDEMPOTENCY_KEY)?.to_str().ok()?;
     context.read(|state| {
         let (revision, first) = state.remembered_request(caller.user(), key, context.now())?;
+        let entry = first.outcome.object.and_then(|id| state.trash_view(id));
         Some(FirstAttempt {
             revision,
             digest: first.digest.clone(),
             outcome: first.outcome,
+            restorable_until: entry.map(|it| it.expires_at),
         })
     })
 }
@@ -65,7 +70,13 @@ impl FirstAttempt {
         }
         let (id, task) = self.outcome.object.zip(self.outcome.task)?;
         let is_removal = (endpoint.reply_schema)(&mut Schemas::new())? == "Removal";
-        is_removal.then(|| Reply::json(&Removal { id, task, revision }, revision))
+        let removal = Removal {
+            id,
+            task,
+            revision,
+            restorable_until: self.restorable_until,
+        };
+        is_removal.then(|| Reply::json(&removal, revision))
     }
 
     /// Replaces the name in the path with the ID of the object that had it at the first attempt.
@@ -74,6 +85,19 @@ impl FirstAttempt {
         if let ([(_, reference)], Some(id), true) = (path, self.outcome.object, can_rename) {
             *reference = id.to_string();
         }
+    }
+}
+
+impl Call {
+    /// The revision and outcome of this request's first attempt, for a handler that could not
+    /// authorize it again.
+    pub(super) fn first_outcome(&self) -> Option<(u64, Outcome)> {
+        let (request, now) = (self.idempotency.as_ref()?, self.context.now());
+        self.context.read(|state| {
+            let first = state.remembered_request(self.caller.user(), &request.key, now);
+            let (revision, first) = first.filter(|it| it.1.digest == request.digest)?;
+            Some((revision, first.outcome))
+        })
     }
 }
 
@@ -104,6 +128,11 @@ pub(super) fn idempotency(
         digest.update(request.to_string());
     } else {
         digest.update(body);
+    }
+    // The reply to a plain deletion must not pass for that of a purge.
+    let query = super::dispatch::query(endpoint, parts.uri.query().unwrap_or_default());
+    if (query.iter().flatten()).any(|(name, value)| *name == "purge" && *value != 0) {
+        digest.update("\0?purge");
     }
     if let Some(project) = parts.headers.get(api::projects::PROJECT_HEADER) {
         digest.update([0]);

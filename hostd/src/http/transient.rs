@@ -68,7 +68,7 @@ pub(super) async fn passes(
 }
 
 /// Waits for a later state than that of `revision`, and returns whether it came in time.
-async fn changes(call: &Call, revision: u64, deadline: Instant) -> bool {
+pub(super) async fn changes(call: &Call, revision: u64, deadline: Instant) -> bool {
     while Instant::now() < deadline && !call.shutdown.is_cancelled() {
         sleep(CHECK_INTERVAL).await;
         if call.context.read(State::revision) != revision {

@@ -41,7 +41,8 @@ pub(super) fn task_project(state: &State, task: &Task) -> Option<ProjectId> {
         | TaskKind::NetworkDelete
         | TaskKind::BackupCreate
         | TaskKind::BackupRestore
-        | TaskKind::BackupDelete => true,
+        | TaskKind::BackupDelete
+        | TaskKind::TrashEmpty => true,
         _ => !task.project.is_default() || state.project_of(task.object).is_some(),
     };
     has_project.then_some(task.project)

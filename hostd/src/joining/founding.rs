@@ -152,7 +152,7 @@ impl Backup {
         let (mut state, mut check) = (self.state, RestoreCheck::default());
         check_administrator(&state)?;
         check.hosts = state.hosts().map(|it| it.name.clone()).collect();
-        let returning = state.vms().filter(|it| state.outlives_its_host(it));
+        let returning = state.live_vms().filter(|it| state.outlives_its_host(it));
         check.vms = returning.map(|it| state.qualified_name(it)).collect();
         check.lost = state.found(HostId::mint(), &Meta::host(Millis::now()))?;
         check.pools = state.pools().map(|it| it.name.clone()).collect();

@@ -77,11 +77,19 @@ pub(super) fn evaluate(
     alerts.extend(state.pools().filter_map(lost_writes));
     alerts.extend(super::datastores::alerts(state, now));
     alerts.extend(replicated_pool(state).into_iter().flatten());
-    alerts.extend(state.vms().filter_map(|vm| crashed(vm, now)));
-    alerts.extend(state.vms().filter_map(stopped_device));
-    alerts.extend(state.vms().filter_map(left_frozen));
-    alerts.extend(state.vms().filter_map(|vm| stuck(state, vm, limits, now)));
-    alerts.extend(state.vms().filter_map(|vm| firmware_conflict(state, vm)));
+    alerts.extend(state.live_vms().filter_map(|vm| crashed(vm, now)));
+    alerts.extend(state.live_vms().filter_map(stopped_device));
+    alerts.extend(state.live_vms().filter_map(left_frozen));
+    alerts.extend(
+        state
+            .live_vms()
+            .filter_map(|vm| stuck(state, vm, limits, now)),
+    );
+    alerts.extend(
+        state
+            .live_vms()
+            .filter_map(|vm| firmware_conflict(state, vm)),
+    );
     alerts.extend(failover_capacity(state));
     alerts.extend(super::protections::alerts(state));
     alerts.extend(state.is_below_floor().then(cluster_outdated));
@@ -98,6 +106,10 @@ pub(super) fn evaluate(
         .filter_map(|it| token_expiry(state, it, limits, now));
     alerts.extend(tokens.take(TOKEN_ALERTS_MAX));
     alerts.extend(super::network::dhcp_alert(state));
+    alerts.extend(super::trash::many_purges(state, now));
+    for alert in &mut alerts {
+        super::trash::annotate(state, alert);
+    }
     alerts.sort_by_key(|alert| alert.severity);
     alerts
 }
@@ -521,6 +533,7 @@ mod tests {
                 free_bytes,
                 used_bytes: total_bytes - free_bytes,
                 provisioned_bytes: 0,
+                trash_bytes: 0,
                 available_bytes: None,
                 overcommit_percent: None,
             };

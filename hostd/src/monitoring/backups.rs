@@ -47,7 +47,12 @@ pub(super) fn alerts(state: &State, limits: &Thresholds, now: Millis) -> Vec<Ale
         .filter_map(|it| missing(state, it));
     let all = backups.chain(schedules).chain(targets).chain(missing);
     let percent = limits.warning("backup_catalog_nearly_full") as usize;
-    let all = all.chain(nearly_full(state.backups().count(), percent));
+    let all = all.chain(
+        nearly_full(state.backups().count(), percent).map(|mut alert| {
+            alert.message += &state.trashed_backups_note(None);
+            alert
+        }),
+    );
     let all = all.chain(
         state
             .configuration_schedule()
@@ -70,7 +75,9 @@ fn failed_freezes(state: &State) -> impl Iterator<Item = Alert> {
     }
     newest.into_values().filter_map(|backup| {
         let contents = &backup.stored.as_ref()?.contents;
-        let vm = state.vm(backup.vm).filter(|_| contents.freeze_failed)?;
+        let vm = state
+            .live_vm(backup.vm)
+            .filter(|_| contents.freeze_failed)?;
         let message = format!(
             "backup `{}` is only crash-consistent: the guest agent could not freeze VM `{}`",
             backup.name, vm.name
@@ -132,7 +139,7 @@ fn nearly_full(entries: usize, percent: usize) -> Option<Alert> {
 
 fn missing(state: &State, target: &TargetRecord) -> Option<Alert> {
     let mut lost = state
-        .backups()
+        .live_backups()
         .filter(|it| it.target == target.id && it.is_missing() && it.is_expected());
     let (first, count) = (&lost.next()?.name, lost.count() + 1);
     let message = format!(
@@ -148,7 +155,7 @@ fn missing(state: &State, target: &TargetRecord) -> Option<Alert> {
 /// One alert for each VM and schedule whose last boot test failed.
 fn failed_boot_tests(state: &State) -> impl Iterator<Item = Alert> {
     let mut newest = BTreeMap::<_, &BackupRecord>::new();
-    for backup in state.backups().filter(|it| it.boot_test.is_some()) {
+    for backup in state.live_backups().filter(|it| it.boot_test.is_some()) {
         let known = newest.entry((backup.vm, backup.schedule)).or_insert(backup);
         if known.completed_revision < backup.completed_revision {
             *known = backup;
@@ -159,7 +166,7 @@ fn failed_boot_tests(state: &State) -> impl Iterator<Item = Alert> {
         let schedule = state.backup_schedule(backup.schedule?);
         let (schedule, vm) = (
             schedule.filter(|it| it.spec.boot_test)?,
-            state.vm(backup.vm)?,
+            state.live_vm(backup.vm)?,
         );
         let message = format!(
             "the boot test of backup `{}` failed: {}",
@@ -181,11 +188,17 @@ fn failed_or_damaged(state: &State, backup: &BackupRecord) -> Option<Alert> {
         let alert = alert("backup_damaged", Critical, message, next);
         return Some(about(alert, Noun::Backup, backup.id.0, &backup.name));
     }
-    let (vm, target) = (state.vm(backup.vm)?, state.backup_target(backup.target)?);
-    let message = format!(
+    let (vm, target) = (
+        state.live_vm(backup.vm)?,
+        state.backup_target(backup.target)?,
+    );
+    let mut message = format!(
         "the last backup of VM `{}` to `{}` failed: {cause}",
         vm.name, target.name
     );
+    if (backup.condition.as_ref()).is_some_and(|it| it.code == "exhausted") {
+        message += &state.trashed_backups_note(Some(target.id));
+    }
     let alert = alert("backup_failed", Warning, message, next);
     let mut alert = about(alert, Noun::Vm, vm.id.0, &vm.name);
     alert.id = format!("{}/{}", alert.id, target.id);
@@ -229,7 +242,7 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
     let horizon = Millis(Millis::now().0 + OVERDUE_MS);
     let rank = |it: &BackupRecord| (it.created_at <= horizon).then_some(it.created_at);
     let is_ordinary = |it: &&BackupRecord| state.site_of_target(it.target).is_none();
-    for backup in state.backups().filter(is_ordinary) {
+    for backup in state.live_backups().filter(is_ordinary) {
         let (newest, intact, failed) = series.entry((backup.vm, backup.target)).or_default();
         *failed |= backup.has_failed();
         if backup.is_intact() {
@@ -264,7 +277,7 @@ pub(super) fn register_metrics(state: &State, registry: &mut Registry) {
         family
     });
     for ((vm, target), (newest, intact, failed)) in series {
-        let (Some(vm), Some(target)) = (state.vm(vm), state.backup_target(target)) else {
+        let (Some(vm), Some(target)) = (state.live_vm(vm), state.backup_target(target)) else {
             continue;
         };
         let stats = newest.and_then(|it| it.stored.as_ref()?.stats);

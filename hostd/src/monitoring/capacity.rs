@@ -105,6 +105,7 @@ pub(super) fn list(state: &State, reports: &BTreeMap<HostId, Spaces>) -> Vec<Sto
             Some(StorageCapacity {
                 used_bytes: space.total_bytes.saturating_sub(space.free_bytes),
                 provisioned_bytes: state.provisioned_bytes(storage),
+                trash_bytes: state.trash_bytes_in(storage),
                 available_bytes: state.space(storage).and_then(|it| it.available_bytes),
                 overcommit_percent: state.overcommit_percent(storage),
                 pool,

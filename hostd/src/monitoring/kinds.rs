@@ -12,7 +12,8 @@ const BUILT_IN: &str = "\
     host_kernel_error hosts_use_dhcp import_cutover_failed import_failed import_snapshot_left \
     import_source_running import_source_space import_source_unprotected import_source_unreachable \
     key_export_outdated key_missing key_server_certificate_expiring key_server_unreachable \
-    key_unsealed memory_failing memory_tier_failed memory_warning network_settings no_link \
+    key_unsealed many_purges \
+    memory_failing memory_tier_failed memory_warning network_settings no_link \
     no_virtualization placement_rule_violated pool_array_nearly_full pool_clock_skew pool_damaged \
     pool_degraded pool_disk_failed pool_disk_nearly_full pool_fence_overdue pool_full \
     pool_fully_provisioned pool_host_fenced pool_lost_writes pool_metadata_blocked \

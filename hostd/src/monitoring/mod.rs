@@ -31,6 +31,7 @@ mod sampler;
 mod sites;
 pub(crate) mod syslog;
 mod thresholds;
+mod trash;
 pub(crate) mod ups;
 pub(crate) mod vm_usage;
 mod webhook;

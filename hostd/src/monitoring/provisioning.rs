@@ -65,6 +65,7 @@ mod tests {
                 free_bytes: 100 - used_bytes,
                 used_bytes,
                 provisioned_bytes,
+                trash_bytes: 0,
                 available_bytes: Some(available),
                 overcommit_percent: Some(200),
             };

@@ -253,7 +253,9 @@ impl<'a> Rule<'a> {
 /// The objects that a rule watches now. The alert of any other object ends at once.
 fn readings<'a>(round: &Round<'a>, spec: &AlertRuleSpec) -> Vec<Reading<'a>> {
     let state = round.state;
-    let vms = state.vms().filter(|vm| state.selects(&spec.selection, vm));
+    let vms = state
+        .live_vms()
+        .filter(|vm| state.selects(&spec.selection, vm));
     if spec.metric != AlertMetric::PoolLatencyMs {
         return Vec::from_iter(vms.filter_map(|vm| read_vm(round, spec.metric, vm)));
     }

@@ -12,7 +12,7 @@ use api::ids::{HostId, TaskId, VmId};
 use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
-use hostd_state::records::vms::snapshots::{SnapshotAct, written};
+use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::records::volumes::VolumeRecord;
 use hostd_state::transitions::intents::VOLUME_CHANGED;
 use hostd_state::{Command, Fault, Report, State, VmRecord};
@@ -43,8 +43,12 @@ pub struct SnapshotLoop<A, B: BackendTypes> {
 pub struct Work {
     /// Which.
     pub vm: VmId,
-    /// Who waits for it.
+    /// Identifies the reports on this work.
     pub task: TaskId,
+    /// The task that waits. It differs from `task` while the undo point of a revert is taken.
+    pub waiter: TaskId,
+    /// The snapshot is an undo point, which is never taken while a process can write.
+    pub is_undo_point: bool,
     /// What is asked for.
     pub act: SnapshotAct,
     /// What the snapshot is known by.
@@ -99,11 +103,15 @@ fn work(state: &State, vm: &VmRecord) -> Option<Work> {
     if is_exiting || state.awaits_volume(vm) {
         return None;
     }
+    let (waiter, asked) = (asked.task, asked.stage());
+    let is_undo_point = asked.is_undo_point;
     let is_gone = asked.act == SnapshotAct::Take && asked.state != vm.on_disk;
     if is_gone && asked.state.is_some() {
         return Some(Work {
             vm: vm.id,
             task: asked.task,
+            waiter,
+            is_undo_point,
             act: asked.act,
             number: asked.number,
             ran: asked.ran,
@@ -128,7 +136,7 @@ fn work(state: &State, vm: &VmRecord) -> Option<Work> {
         .filter(|(volume, _)| state.pool_properties(volume.pool).has_chains());
     let disks = match asked.act {
         SnapshotAct::Take => {
-            let volumes = written(vm)
+            let volumes = (asked.volumes_to_take(vm).into_iter())
                 .filter_map(|id| state.volume(id))
                 .filter(|volume| state.pool_properties(volume.pool).has_chains());
             let taken = volumes.map(|volume| create(volume, volume.files.head()));
@@ -155,9 +163,11 @@ fn work(state: &State, vm: &VmRecord) -> Option<Work> {
     Some(Work {
         vm: vm.id,
         task: asked.task,
+        waiter,
+        is_undo_point,
         act: asked.act,
         number: asked.number,
-        ran: asked.ran,
+        ran: asked.ran && !is_undo_point,
         state: asked.state,
         disks,
         is_gone: false,
@@ -201,7 +211,9 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                 "check the host's log, or take a snapshot without memory",
             )),
             None | Some(Phase::Ended(_)) => self.change(&work).await,
-            Some(Phase::Running | Phase::Paused) if act == SnapshotAct::Take => {
+            Some(Phase::Running | Phase::Paused)
+                if act == SnapshotAct::Take && !work.is_undo_point =>
+            {
                 self.take_running(&work).await
             }
             Some(Phase::Running | Phase::Paused) if act == SnapshotAct::Delete && work.ran => {
@@ -236,12 +248,12 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             Ok(Done::NotYet(cause)) => {
                 warn!(%vm, ?act, number, cause, "snapshot operation deferred");
                 let why = fault("deferred", cause, "the host tries again automatically");
-                super::report_wait(&self.agreed, Some(task), Some(why)).await;
+                super::report_wait(&self.agreed, Some(work.waiter), Some(why)).await;
                 return Ok(RETRY);
             }
             Err(fault) if waits(&fault) => {
                 warn!(%vm, ?act, number, cause = fault.cause, "snapshot operation deferred");
-                super::report_wait(&self.agreed, Some(task), Some(fault)).await;
+                super::report_wait(&self.agreed, Some(work.waiter), Some(fault)).await;
                 return Ok(RETRY);
             }
             Err(fault) => {

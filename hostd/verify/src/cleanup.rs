@@ -96,7 +96,9 @@ pub async fn clean_once(
         let refusal = match vm.phase {
             VmPhase::Stopping | VmPhase::Deleting => None,
             _ if vm.migration_task.is_some() => client.vm_migrate_cancel(vm.id).await.err(),
-            VmPhase::Stopped | VmPhase::Failed => client.vm_delete(vm.id).await.err(),
+            VmPhase::Stopped | VmPhase::Failed => {
+                client.discard(&endpoints::vm_delete, vm.id).await.err()
+            }
             _ => client.vm_kill(vm.id).await.err(),
         };
         remains("VM", &vm.name, refusal);
@@ -105,7 +107,10 @@ pub async fn clean_once(
     for volume in volumes.iter().filter(|it| is_ours(it.project, &it.name)) {
         let is_idle = matches!(volume.phase, VolumePhase::Ready | VolumePhase::Failed);
         let refusal = match is_idle && volume.attached_to.is_none() {
-            true => client.volume_delete(volume.id).await.err(),
+            true => client
+                .discard(&endpoints::volume_delete, volume.id)
+                .await
+                .err(),
             false => None,
         };
         remains("volume", &volume.name, refusal);
@@ -114,7 +119,10 @@ pub async fn clean_once(
     images.retain(|it| it.project.is_default() && is_test_image(it.name.as_str(), &it.sha256));
     for image in images.iter().filter(|it| selected(&it.name)) {
         let refusal = match vms.is_empty() && image.phase != ImagePhase::Deleting {
-            true => client.image_delete(image.id).await.err(),
+            true => client
+                .discard(&endpoints::image_delete, image.id)
+                .await
+                .err(),
             false => None,
         };
         remains("image", &image.name, refusal);

@@ -157,7 +157,7 @@ fn lvm_passes_the_contract_and_survives_a_full_pool_and_a_failed_disk() -> Resul
                 .filter(|it| it.cause.contains("space")))
         })
         .await?;
-        host.ok("volume delete ballast")?;
+        host.ok("volume delete ballast --purge")?;
         ensure!(guest.release().await? == 0, "the guest saw an I/O error");
 
         let appliance = lab.appliance()?;
@@ -222,7 +222,7 @@ async fn sparse_copies_and_a_new_key(host: &Host, server: &BlockServer) -> Resul
     sparse_backup(host).await?;
     // All data of the clone is in its parent.
     host.ok("vm clone web copy")?;
-    host.ok("vm delete copy")?;
+    host.ok("vm delete copy --purge")?;
     host.ok("volume move copy-disk0 --local")?;
     host.ok("vm disk add web copy-disk0")?;
     expect_both_ends(&mut host.start_vm().await?, 1).await?;
@@ -308,7 +308,7 @@ fn iscsi_passes_the_contract_and_survives_a_hung_target() -> Result<()> {
         })
         .await?;
         reaches(&host, "san", PoolPhase::Ready).await?;
-        host.ok("vm delete web --volumes")?;
+        host.ok("vm delete web --volumes --purge")?;
         ensure!(fs::read(server.file("lun3"))?.starts_with(LUN_CONTENT.as_bytes()));
         secret_is_hidden(&host, &server).await?;
         host.ok("pool delete san")?;

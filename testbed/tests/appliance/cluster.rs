@@ -525,10 +525,16 @@ fn cluster_begins_anew_on_the_last_host_and_then_from_a_backup() -> Result<()> {
         new.api = sign_in(&new).await?;
         new.ready(BOOT).await?;
         // The images that it booted from were on the old hosts only.
-        let deleted = new.api.vm_delete(vm).await?;
+        let deleted = new
+            .api
+            .call(&endpoints::vm_delete, &[&vm], &[("purge", 1)], &())
+            .await?;
         new.api.task_wait(deleted.task, secs(60)).await?;
         for image in [KERNEL, INITRD] {
-            let deleted = new.api.image_delete(image).await?;
+            let deleted = new
+                .api
+                .call(&endpoints::image_delete, &[&image], &[("purge", 1)], &())
+                .await?;
             new.api.task_wait(deleted.task, secs(60)).await?;
         }
         let place = new.api.system_get().await?.hostname;

@@ -152,7 +152,7 @@ async fn replace_kernel(host: &Host, appliance: &Appliance, guests: &[Guest]) ->
     for guest in guests {
         host.api.vm_update(guest.name, &update).await?;
     }
-    host.ok("image delete lost").map(drop)
+    host.ok("image delete lost --purge").map(drop)
 }
 
 impl Host {

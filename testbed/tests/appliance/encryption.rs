@@ -16,7 +16,7 @@ mod copies;
 mod fixture;
 mod guest;
 mod hosts;
-mod keys;
+pub mod keys;
 mod operations;
 mod search;
 mod uefi;

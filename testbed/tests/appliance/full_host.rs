@@ -55,7 +55,15 @@ fn an_nfs_pool_with_50000_files_stays_usable() -> Result<()> {
         let create = async || Ok(Some(api.volume_create(&request).await?.task));
         let task = eventually("the pool is back", secs(300), create).await?;
         api.task_wait(task, secs(300)).await?;
-        let task = api.volume_delete("new").await?.task;
+        let task = api
+            .call(
+                &api::endpoints::volume_delete,
+                &[&"new"],
+                &[("purge", 1)],
+                &(),
+            )
+            .await?
+            .task;
         api.task_wait(task, secs(300)).await?;
 
         let agent = lab.appliance()?.agent()?;

@@ -111,7 +111,7 @@ fn disks_are_added_replaced_and_reconnected() -> Result<()> {
         // The deletion makes LVM record the disk as missing.
         let contents = boot_without(lab, &host, 3).await?;
         check_data(&host, &original)?;
-        host.ok("volume delete scratch")?;
+        host.ok("volume delete scratch --purge")?;
         third.write_all_at(&contents, 0)?;
         let resize = json!({"device": "disk3", "size": contents.len()});
         lab.appliance()?

@@ -53,6 +53,7 @@ mod suspend;
 mod templates;
 mod uefi;
 mod uefi_debian;
+mod undo;
 mod update;
 mod upgrade;
 mod vcenter;

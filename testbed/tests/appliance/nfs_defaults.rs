@@ -76,7 +76,10 @@ fn a_tpm_works_on_a_squashed_export_and_no_disk_is_delegated() -> Result<()> {
             ensure!(read.contains(&hexadecimal(b"mine/tpm")), "{read}");
             api.task_wait(api.vm_kill(vm).await?.task, BOOT).await?;
         }
-        api.task_wait(api.vm_delete(vm).await?.task, BOOT).await?;
+        let removal = api
+            .call(&api::endpoints::vm_delete, &[&vm], &[("purge", 1)], &())
+            .await?;
+        api.task_wait(removal.task, BOOT).await?;
         ensure!(!state.exists(), "the state was not deleted");
         Ok(())
     })

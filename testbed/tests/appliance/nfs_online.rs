@@ -36,7 +36,15 @@ async fn start_vm(lab: &mut Lab, api: &Client) -> Result<VmId> {
             .push(from_value(json!({"volume": volume["name"]}))?);
         done(api, api.volume_create(&from_value(volume)?).await?.task).await?;
     }
-    done(api, api.image_delete("base").await?.task).await?;
+    let removal = api
+        .call(
+            &api::endpoints::image_delete,
+            &[&"base"],
+            &[("purge", 1)],
+            &(),
+        )
+        .await?;
+    done(api, removal.task).await?;
     Ok(start(api, &vm).await?.id)
 }
 

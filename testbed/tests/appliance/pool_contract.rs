@@ -159,9 +159,9 @@ async fn back_up_twice(host: &Host, guest: &mut Verifier) -> Result<VmBackup> {
 }
 
 pub async fn delete_vm_and_volumes(host: &Host) -> Result<()> {
-    host.ok("vm delete web --volumes")?;
+    host.ok("vm delete web --volumes --purge")?;
     for volume in host.api.volume_list().await?.items {
-        host.ok(&format!("volume delete {}", volume.name))?;
+        host.ok(&format!("volume delete {} --purge", volume.name))?;
     }
     Ok(())
 }
@@ -184,7 +184,7 @@ async fn luns_are_blank(host: &Host, pool: Option<&str>, count: usize) -> Result
 /// Reverts the running VM to a snapshot from before its disk grew. The new part reads as zeroes.
 async fn revert_grown_disk(host: &Host, mut guest: Verifier) -> Result<Verifier> {
     write(&mut guest, "large").await?;
-    host.ok("vm snapshot revert web small")?;
+    host.ok("vm snapshot revert web small --no-undo")?;
     let vm = host.api.vm_get("web").await?.id;
     phase(&host.api, vm, VmPhase::Running, secs(180)).await?;
     let mut guest = Verifier::open(&host.api, "web").await?;
@@ -228,9 +228,9 @@ pub async fn check(host: &Host, pool: Option<&str>) -> Result<()> {
         }
         write(&mut guest, "second").await?;
         host.ok("vm clone web copy --snapshot first")?;
-        host.ok("vm delete copy")?;
+        host.ok("vm delete copy --purge")?;
         host.kill_vm().await?;
-        host.ok("vm snapshot revert web first")?;
+        host.ok("vm snapshot revert web first --no-undo")?;
         host.ok("vm disk add web copy-disk0")?;
         guest = host.start_vm().await?;
         expect(&mut guest, 0, "first").await?;

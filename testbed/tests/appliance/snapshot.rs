@@ -122,7 +122,7 @@ fn a_vm_goes_back_to_a_snapshot_of_when_it_ran() -> Result<()> {
 
         // Merged by the process that reads images, behind the appliance's own walls.
         kill(&api, vm.id).await?;
-        for name in ["clean", "warm"] {
+        for name in ["clean", "warm", "undo-2", "undo-4"] {
             let deleted = api.vm_snapshot_delete(vm.id, name).await?;
             done(&api, deleted.task).await?;
         }

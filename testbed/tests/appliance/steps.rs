@@ -59,7 +59,7 @@ impl Progress {
     }
 }
 
-/// Powers a VM off and deletes it with its volumes, so that the next step can use their names.
+/// Powers a VM off and purges it with its volumes, so that the next step has their space.
 pub async fn remove_vm(api: &Client, name: &str) -> Result<()> {
     let vm = api.vm_get(name).await?;
     match api.vm_kill(name).await {
@@ -78,11 +78,28 @@ pub async fn remove_vm(api: &Client, name: &str) -> Result<()> {
         accepted => drop(api.task_wait(accepted?.task, BOOT).await?),
     }
     // A migration's clean-up can delay a deletion.
-    let delete = async || Ok(Some(api.vm_delete(name).await?.task));
+    let delete = async || {
+        Ok(Some(
+            api.call(&api::endpoints::vm_delete, &[&name], &[("purge", 1)], &())
+                .await?
+                .task,
+        ))
+    };
     let task = eventually("the VM can be deleted", BOOT, delete).await?;
     api.task_wait(task, BOOT).await?;
     for disk in vm.disks {
-        let delete = async || Ok(Some(api.volume_delete(disk.volume).await?.task));
+        let delete = async || {
+            Ok(Some(
+                api.call(
+                    &api::endpoints::volume_delete,
+                    &[&disk.volume],
+                    &[("purge", 1)],
+                    &(),
+                )
+                .await?
+                .task,
+            ))
+        };
         let task = eventually("the volume can be deleted", BOOT, delete).await?;
         api.task_wait(task, BOOT).await?;
     }

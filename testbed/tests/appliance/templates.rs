@@ -185,7 +185,7 @@ async fn deploy_twice(lab: &mut Lab, guest: &Path) -> Result<()> {
     // A template of a guest that has already run cloud-init, and that is deleted in use.
     lqx.ends(0, "template create golden --from-vm web-2 --timeout 900")?;
     lqx.ends(0, &format!("vm create db --template golden {files}"))?;
-    lqx.ends(0, "template delete golden")?;
+    lqx.ends(0, "template delete golden --purge")?;
     lqx.ends(0, "vm start db")?;
     log("the second template is deployed");
     let (_, mut console) = configured(&api, "db").await?;

@@ -157,7 +157,7 @@ fn a_guest_keeps_its_data_through_interrupted_vm_operations() -> Result<()> {
         guest.expect(&last, "moved").await?;
 
         ok("vm stop web")?;
-        interrupt(lab, &lqx, 1, "vm delete web").await?;
+        interrupt(lab, &lqx, 1, "vm delete web --purge").await?;
         ensure!(api.vm_get("web").await.is_err(), "the VM still exists");
         create("heir", second).await?;
         let mut guest = Guest::started(&api, "heir").await?;
@@ -165,7 +165,7 @@ fn a_guest_keeps_its_data_through_interrupted_vm_operations() -> Result<()> {
 
         ok("vm snapshot create copy doomed")?;
         ok("vm stop copy")?;
-        ok("vm delete copy --volumes")?;
+        ok("vm delete copy --volumes --purge")?;
         ensure!(fs::read_dir(export.join("volumes"))?.count() == 0);
         Ok(())
     })

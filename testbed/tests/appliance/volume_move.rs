@@ -121,7 +121,7 @@ fn linked_clones_and_lvm_snapshots_move_while_the_guest_runs() -> Result<()> {
             Ok(vm.snapshots.is_empty().then_some(()))
         })
         .await?;
-        host.ok("image delete seed")?;
+        host.ok("image delete seed --purge")?;
         let mut guest = Verifier::open(&host.api, "web").await?;
         guest.verify().await?;
         let synced = guest.status().await?.synced;

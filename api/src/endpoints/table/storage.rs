@@ -1,5 +1,6 @@
 //! Endpoints for images, templates, backups, volumes, exports and pools.
 
+use super::trash::PURGE;
 use crate::appliances::{VmImport, VmImportPreview};
 use crate::backup_exports::{BackupExport, BackupExportCreate, BackupExportCreated};
 use crate::backup_files::BackupFileListing;
@@ -72,8 +73,8 @@ endpoints! {
     vm_import_preview(image): images Post "/images/{image}/import/preview", [VmCreate on Project from Image], AnyHost, Run, Json<VmImport> => 200 Json<VmImportPreview>;
     /// Renames an image.
     image_update(image): images Patch "/images/{image}", [ImageManage on Image], AnyHost, Run, Json<ImageUpdate> => 200 Json<Image>;
-    /// Deletes an image.
-    image_delete(image): images Delete "/images/{image}", [ImageManage on Image], AnyHost, Run, NoBody => 202 Json<Removal>;
+    /// Moves an image to the trash.
+    image_delete(image): images Delete "/images/{image}", [ImageManage on Image], AnyHost, Run, NoBody => 202 Json<Removal>, PURGE;
 
     /// Lists templates.
     template_list(): templates Get "/templates", [View on Filtered], AnyHost, Run, NoBody => 200 JsonList<Template>;
@@ -85,8 +86,9 @@ endpoints! {
     template_update(template): templates Patch "/templates/{template}", [ImageManage on Template], AnyHost, Run, Json<TemplateUpdate> => 200 Json<Template>;
     /// Creates stopped VMs from a template. Each can be started when its tasks complete.
     template_deploy(template): templates Post "/templates/{template}/deploy", [VmCreate on Project from Template], AnyHost, Run, Json<TemplateDeploy> => 202 Json<TemplateDeployed>;
-    /// Deletes a template. Images that were copied from a VM are deleted with their last linked clone.
-    template_delete(template): templates Delete "/templates/{template}", [ImageManage on Template], AnyHost, Run, NoBody => 204 NoBody;
+    /// Moves a template to the trash. Images that were copied from a VM stay until their last linked
+    /// clone is gone.
+    template_delete(template): templates Delete "/templates/{template}", [ImageManage on Template], AnyHost, Run, NoBody => 204 NoBody, PURGE;
 
     /// Lists backup targets.
     backup_target_list(): backups Get "/backup-targets", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<BackupTarget>;
@@ -133,8 +135,8 @@ endpoints! {
     backup_file_zip(..): backups Get "/backups/{backup}/files/{path}/zip", [BackupFiles on Backup], BackupHost, Run, NoBody => 200 Octets;
     /// Downloads a folder from a backup as a tar archive. The response is aborted if reading fails.
     backup_file_tar(..): backups Get "/backups/{backup}/files/{path}/tar", [BackupFiles on Backup], BackupHost, Run, NoBody => 200 Octets;
-    /// Deletes a backup. Other backups are not affected.
-    vm_backup_delete(backup): backups Delete "/backups/{backup}", [BackupManage on Backup], AnyHost, Run, NoBody => 202 Json<Removal>;
+    /// Moves a backup to the trash. Other backups are not affected.
+    vm_backup_delete(backup): backups Delete "/backups/{backup}", [BackupManage on Backup], AnyHost, Run, NoBody => 202 Json<Removal>, PURGE;
     /// Lists backup schedules.
     backup_schedule_list(): backups Get "/backup-schedules", [ClusterView on Cluster], AnyHost, Run, NoBody => 200 JsonList<BackupSchedule>;
     /// Returns a backup schedule.
@@ -180,8 +182,8 @@ endpoints! {
     volume_move_preview(volume): volumes Post "/volumes/{volume}/move/preview", [VolumeManage on Volume], AnyHost, Run, Json<VolumeMove> => 200 Json<VolumeMovePreview>;
     /// Cancels a volume move that has not switched to the new pool yet.
     volume_move_cancel(volume): volumes Delete "/volumes/{volume}/move", [VolumeManage on Volume], AnyHost, Run, NoBody => 200 Json<Volume>;
-    /// Deletes a volume and its data.
-    volume_delete(volume): volumes Delete "/volumes/{volume}", [VolumeManage on Volume], AnyHost, Run, NoBody => 202 Json<Removal>;
+    /// Moves a volume to the trash.
+    volume_delete(volume): volumes Delete "/volumes/{volume}", [VolumeManage on Volume], AnyHost, Run, NoBody => 202 Json<Removal>, PURGE;
 
     /// Starts preparing an OVA of a stopped VM. Starting the VM or changing its disks fails the
     /// export.

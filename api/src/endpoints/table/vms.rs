@@ -1,5 +1,6 @@
 //! Endpoints for VMs, and the operations that are available on each object.
 
+use super::trash::PURGE;
 use crate::cloud_init::CloudInit;
 use crate::endpoints::{Query, Removal};
 use crate::guestinfo::GuestinfoUpdate;
@@ -93,8 +94,8 @@ endpoints! {
     vm_migrate_cancel(vm): vms Post "/vms/{vm}/migrate/cancel", [VmMigrate on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>;
     /// Checks which hosts a VM could be live-migrated to, without changing anything.
     vm_migration_plan(vm): vms Get "/vms/{vm}/migration-plan", [ClusterView on Vm], AnyHost, Run, NoBody => 200 Json<MigrationPlan>;
-    /// Deletes a stopped VM and its snapshots. Its volumes are kept with their current data.
-    vm_delete(vm): vms Delete "/vms/{vm}", [VmDelete on Vm], AnyHost, Run, NoBody => 202 Json<Removal>, VOLUMES;
+    /// Moves a stopped VM to the trash. Its volumes are kept with their current data.
+    vm_delete(vm): vms Delete "/vms/{vm}", [VmDelete on Vm], AnyHost, Run, NoBody => 202 Json<Removal>, VOLUMES, PURGE;
     /// Starts or resumes a VM. The task shows the progress of copying images to the VM's host, and
     /// completes when the vCPUs are running.
     vm_start(vm): vms Post "/vms/{vm}/start", [VmPower on Vm], AnyHost, Run, NoBody => 202 JsonAccepted<Vm>, FROM_RESERVE;

@@ -138,6 +138,7 @@ const RANGES: &[Bound] = &[
 const ENTRIES: &[Bound] = &[
     entries("DryRun", "requests", crate::costs::REQUESTS_MAX).hint("use several dry runs"),
     entries("PlannedRequest", "parameters", 8),
+    entries("TrashEmpty", "entries", crate::trash::PURGE_MAX).hint("use several requests"),
     entries("KeyServer", "addresses", 8),
     entries("BackupScheduleSpec", "tags vms", 500).hint("select VMs by tag, or use several schedules"),
     entries("BackupScope", "projects", crate::vm_selection::SELECTORS_MAX),

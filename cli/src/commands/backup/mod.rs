@@ -10,9 +10,12 @@ mod target;
 
 use api::backups::{VmBackup, VmBackupCreate, VmBackupUpdate};
 use api::client::Client;
+use api::endpoints;
 use api::names::Ref;
+use api::projects::ObjectKind;
 use clap::{ArgGroup, Args, Subcommand};
 
+use super::deletion::{Deletion, Request};
 use crate::args::{Wait, seconds, yes_or_no};
 use crate::failure::Failure;
 use crate::names::{Kind, Names, backup_targets};
@@ -71,10 +74,12 @@ pub(super) enum Command {
         #[arg(long, value_name = "TEXT", group = "change")]
         notes: Option<String>,
     },
-    /// Delete a backup; other backups are not affected
+    /// Move a backup to the trash; other backups are not affected
     Delete {
         /// Backup name or ID
         backup: Ref,
+        #[command(flatten)]
+        deletion: Deletion,
         #[command(flatten)]
         wait: LongWait,
     },
@@ -174,8 +179,17 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             }
             output.object(&backup, format!("backup {} updated", backup.name))
         }
-        Command::Delete { backup, wait } => {
-            let removal = client.vm_backup_delete(&backup).await?;
+        Command::Delete {
+            backup,
+            deletion,
+            wait,
+        } => {
+            let request = Request::new(&endpoints::vm_backup_delete, ObjectKind::Backup, &backup);
+            let Some(deletion) = deletion.confirm(client, request, output).await? else {
+                return Ok(());
+            };
+            let removal = deletion.send().await?;
+            deletion.note_outcome(removal.id, removal.restorable_until);
             let what = format!("backup {backup}");
             let (doing, done) = (format!("deleting {what}"), format!("{what} deleted"));
             let text = wait.finish(client, removal.task, &doing, done).await?;

@@ -21,24 +21,31 @@ use crate::{size, waiting};
     after_help = "Examples:
   lqx backup restore web-20260301-020000 --in-place --start
   lqx backup restore web-20260301-020000 --name web-now --instant --start
-  lqx backup restore web-20260301-020000 --name web-test --map lan=isolated
-  lqx backup restore web-20260301-020000 --name web --keep-identity --pool nas"
+  lqx backup restore web-20260301-020000 --name web-test --copy --map lan=isolated
+  lqx backup restore web-20260301-020000 --name web --pool nas"
 )]
 pub(crate) struct Restore {
     /// Backup name or ID
     backup: Ref,
-    /// Restore as a new VM with this name
+    /// Restore as a new VM with this name; a lost VM of this cluster gets its former ID
     #[arg(long, group = "destination")]
     name: Option<Name>,
     /// Replace the disks, hardware, UEFI variables and TPM state of the stopped original VM
     #[arg(long, group = "destination")]
     in_place: bool,
-    /// Delete the replaced volumes instead of keeping them detached
+    /// Move the replaced volumes to the trash instead of keeping them detached
     #[arg(long, conflicts_with = "name")]
     delete_replaced: bool,
-    /// Keep the MAC addresses, SMBIOS UUID and static IP addresses in the new VM
+    /// Keep no undo point; with the destroy action, --delete-replaced then bypasses the trash
+    #[arg(long, conflicts_with = "name")]
+    no_undo: bool,
+    /// Keep the MAC addresses, SMBIOS UUID and static IP addresses; the default for a lost VM of
+    /// this cluster
     #[arg(long)]
     keep_identity: bool,
+    /// Give the new VM a new identity, even if the original is lost or in the trash
+    #[arg(long, conflicts_with_all = ["in_place", "keep_identity"])]
+    copy: bool,
     /// Host of the new VM [default: automatic]
     #[arg(long, conflicts_with = "in_place")]
     host: Option<Ref>,
@@ -98,11 +105,13 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
         name: options.name,
         in_place: options.in_place,
         delete_replaced: options.delete_replaced,
+        undo: options.no_undo.then_some(false),
         host: options.host,
         pool: options.pool,
         local: options.local,
         networks,
         keep_identity: options.keep_identity,
+        copy: options.copy,
         instant: options.instant,
         settings: VmUpdate {
             nics: options.no_network.then(Vec::new),
@@ -144,7 +153,9 @@ pub(super) async fn run(client: &Client, options: Restore, output: Output) -> Re
     if request.in_place && !request.delete_replaced && !options.wait.no_wait {
         note("the replaced volumes were detached and kept; see `lqx volume list`");
     }
-    output.object(&client.vm_get(started.vm.id).await?, text)
+    let vm = client.vm_get(started.vm.id).await?;
+    crate::commands::vm::revert::note_undo_point(&started.vm, &vm);
+    output.object(&vm, text)
 }
 
 fn print_warnings(warnings: &[String]) {

@@ -76,7 +76,10 @@ pub(super) async fn list(client: &Client, pool: &Ref, output: Output) -> Result<
             size::mib(vm.memory),
             joined(&vm.disks),
             vm.snapshots.len().to_string(),
-            yes_no(vm.registered).to_owned(),
+            match vm.trashed && !vm.registered {
+                true => "no (deleted)".to_owned(),
+                false => yes_no(vm.registered).to_owned(),
+            },
             vm.id.to_string(),
         ]
     })
@@ -84,7 +87,11 @@ pub(super) async fn list(client: &Client, pool: &Ref, output: Output) -> Result<
 
 pub(super) async fn register(client: &Client, it: Register, output: Output) -> Result<(), Failure> {
     let stored = read(client, &it.pool).await?;
-    let mut chosen = Vec::from_iter(stored.iter().filter(|vm| it.all && !vm.registered));
+    let mut chosen = Vec::from_iter(
+        stored
+            .iter()
+            .filter(|vm| it.all && !vm.registered && !vm.trashed),
+    );
     for wanted in &it.vms {
         let is_it =
             |vm: &&StoredVm| [Ref::Id(vm.id.0), Ref::Name(vm.name.clone())].contains(wanted);

@@ -114,7 +114,8 @@ pub(super) enum Command {
     AllowStart(Override),
     /// End the replication of VMs in this cluster, and delete their recovery points
     ///
-    /// Standby VMs are deleted with their volumes. All others become ordinary VMs.
+    /// Standby VMs are deleted with their volumes. All others become ordinary VMs. Deleting a
+    /// standby or a point needs the action `destroy`.
     Release(Override),
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::Client;
+use api::endpoints;
 use api::names::{NAME_LEN_MAX, Name, Ref};
 use api::templates::TemplateDeploy;
 use api::units::Mib;
@@ -403,13 +404,11 @@ async fn create_with_disk(
     let attached = attach.await;
     if attached.is_err() {
         let clean_up = async {
-            client
-                .task_wait(client.vm_delete(vm.id).await?.task, CLEAN_UP_WITHIN)
-                .await?;
+            let removal = client.discard(&endpoints::vm_delete, vm.id).await?;
+            client.task_wait(removal.task, CLEAN_UP_WITHIN).await?;
             if let Some(volume) = volume {
-                client
-                    .task_wait(client.volume_delete(volume).await?.task, CLEAN_UP_WITHIN)
-                    .await?;
+                let removal = client.discard(&endpoints::volume_delete, volume).await?;
+                client.task_wait(removal.task, CLEAN_UP_WITHIN).await?;
             }
             Ok::<_, Failure>(())
         };

@@ -4,41 +4,35 @@ use std::time::{Duration, Instant};
 
 use api::ErrorCode;
 use api::client::{Client, ClientError};
-use api::costs::PlannedRequest;
+use api::endpoints;
 use api::ids::VolumeId;
+use api::projects::ObjectKind;
 use api::volumes::VolumePhase;
 use clap::Args;
 use serde_json::json;
 
 use super::operation::Target;
-use crate::commands::dry_run::Confirm;
+use crate::commands::deletion::{Deletion, Request};
 use crate::failure::Failure;
 use crate::output::{Output, note};
 use crate::waiting::{POLL_EVERY, deleted};
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
-    /// Also permanently delete the VM's writable disks; read-only disks and shared folders are kept
+    /// Also delete the VM's writable disks; read-only disks and shared folders are kept
     #[arg(long, conflicts_with = "no_wait")]
     volumes: bool,
     #[command(flatten)]
-    confirm: Confirm,
+    deletion: Deletion,
     #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Result<(), Failure> {
     let Target { vm, wait } = &options.target;
-    let volumes = u8::from(options.volumes);
-    let planned = [PlannedRequest::new(
-        "vm_delete",
-        &[("vm", vm), ("volumes", &volumes)],
-    )];
-    let question = format!("Delete VM {vm}?");
-    let asked = options
-        .confirm
-        .ask(client, &planned, Some(&question), output);
-    let Some(client) = &asked.await? else {
+    let mut request = Request::new(&endpoints::vm_delete, ObjectKind::Vm, vm);
+    (request.query).extend(options.volumes.then_some(("volumes", 1)));
+    let Some(mut deletion) = options.deletion.confirm(client, request, output).await? else {
         return Ok(());
     };
     let vm = client.vm_get(vm).await?;
@@ -46,15 +40,15 @@ pub(super) async fn run(client: &Client, options: Delete, output: Output) -> Res
     for disk in &vm.disks {
         disks.push((client.volume_get(disk.volume).await?, disk.read_only));
     }
-    // Deleting the volumes in the same request spares the merge of the snapshots. A volume that is
-    // still being copied from its source cannot outlive its VM.
+    // Volumes that are deleted in the same request share the VM's entry in the trash, and their
+    // snapshots need no merge. One that is still being copied cannot outlive its VM.
     let is_incomplete = disks.iter().any(|(volume, _)| volume.copy.is_some());
-    let at_once = options.volumes && (is_incomplete || !vm.snapshots.is_empty());
-    // The audit log records the reference as given, and a deleted VM's ID is meaningless later.
-    let removal = match at_once {
-        true => client.vm_delete_with_volumes(&options.target.vm).await?,
-        false => client.vm_delete(&options.target.vm).await?,
-    };
+    let at_once = deletion.has_trash || is_incomplete || !vm.snapshots.is_empty();
+    if !at_once {
+        deletion.request.query.clear();
+    }
+    let removal = deletion.send().await?;
+    deletion.note_outcome(removal.id, removal.restorable_until);
     if removal.id != vm.id.0 {
         // Another VM took over the name meanwhile, so these are not its disks.
         disks.clear();

@@ -32,6 +32,7 @@ pub(super) mod nic_security;
 mod operation;
 mod pending;
 mod power;
+pub(super) mod revert;
 pub(super) mod risks;
 mod selection;
 mod set;
@@ -99,7 +100,7 @@ pub(super) enum Command {
         /// New name
         name: Name,
     },
-    /// Delete a stopped VM and its snapshots
+    /// Move a stopped VM and its snapshots to the trash
     Delete(delete::Delete),
     #[command(flatten)]
     Power(power::Command),
@@ -120,6 +121,8 @@ pub(super) enum Command {
     /// Manage snapshots
     #[command(subcommand)]
     Snapshot(snapshot::Command),
+    /// Undo the latest revert or restore in place; a running VM is restarted
+    Undo(revert::Undo),
     /// Attach, detach and limit disks (supports hot-plug)
     #[command(subcommand)]
     Disk(devices::Disk),
@@ -209,6 +212,7 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             hardware::upgrade_machine(client, options, output).await
         }
         Command::Snapshot(command) => snapshot::run(client, command, output).await,
+        Command::Undo(options) => revert::undo(client, options, output).await,
         Command::Disk(command) => devices::disk(client, command, output).await,
         Command::Nic(command) => devices::nic(client, command, output).await,
         Command::Pci(command) => devices::pci(client, command, output).await,

@@ -3,16 +3,17 @@
 use api::client::Client;
 use api::costs::PlannedRequest;
 use api::names::{Name, Ref};
-use api::snapshots::{Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotRevert, SnapshotUpdate};
+use api::snapshots::{Snapshot, SnapshotCreate, SnapshotExpiry, SnapshotUpdate};
 use api::units::Millis;
 use clap::{Args, Subcommand};
 
 use super::operation::Target;
+use super::revert;
 use crate::args::lifetime_seconds;
-use crate::commands::dry_run::{self, Confirm};
+use crate::commands::dry_run::Confirm;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
-use crate::output::{Details, Output, duration, note, time, word};
+use crate::output::{Details, Output, duration, time, word};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -64,25 +65,13 @@ pub(crate) enum Command {
         #[arg(long, value_name = "TIME", group = "change", value_parser = lifetime_seconds)]
         expire_after: Option<u32>,
     },
-    /// Revert a VM to a snapshot, discarding its current state; a running VM is restarted
+    /// Revert a VM to a snapshot, and keep its present state for `lqx vm undo`; a running VM is restarted
     #[command(alias = "restore")]
     Revert {
         #[command(flatten)]
         snapshot: Named,
-        /// Restore the virtual hardware, as by default if you may configure the VM
-        #[arg(long)]
-        hardware: bool,
-        /// Keep the present virtual hardware; a memory snapshot always restores its own
-        #[arg(long, conflicts_with_all = ["hardware", "security_groups"])]
-        keep_hardware: bool,
-        /// Ignore the snapshot's memory; the guest boots as after a power failure
-        #[arg(long)]
-        discard_memory: bool,
-        /// Restore the hardware including the NICs' security settings
-        #[arg(long)]
-        security_groups: bool,
         #[command(flatten)]
-        confirm: Confirm,
+        options: revert::Options,
     },
     /// Delete a snapshot without affecting the VM or its other snapshots
     Delete {
@@ -170,49 +159,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Revert {
             snapshot: Named { target, name },
-            hardware,
-            keep_hardware,
-            discard_memory,
-            security_groups,
-            confirm,
-        } => {
-            let (vm, mut spec) = (&target.vm, SnapshotRevert::default());
-            spec.hardware = (hardware || keep_hardware).then_some(hardware);
-            (spec.security_groups, spec.discard_memory) = (security_groups, discard_memory);
-            let preview = client.vm_snapshot_restore_preview(vm, &name, &spec).await?;
-            let planned =
-                PlannedRequest::new("vm_snapshot_restore", &[("vm", vm), ("snapshot", &name)]);
-            let planned = dry_run::with_body(planned, &spec);
-            if confirm.dry_run {
-                let mut details = Details::default();
-                details
-                    .add("Snapshot", &name)
-                    .each("Changes", &preview.changes)
-                    .each("Not restored", &preview.not_restored)
-                    .each("Warnings", &preview.warnings);
-                output.object(&preview, details)?;
-                return dry_run::after_preview(client, planned).await;
-            }
-            if !preview.warnings.is_empty() {
-                note(&format!("warning: {}", preview.warnings.join("; ")));
-            }
-            let question = format!("Revert VM {vm} to snapshot {name}?");
-            let Some(client) = &confirm
-                .ask(client, &[planned], Some(&question), output)
-                .await?
-            else {
-                return Ok(());
-            };
-            let accepted = client.vm_snapshot_restore(vm, &name, &spec).await?;
-            preview.changes.iter().for_each(|it| note(it));
-            for difference in preview.not_restored {
-                note(&format!("not restored: {difference}"));
-            }
-            let done = format!("reverted to snapshot {name}");
-            target
-                .finish(client, accepted, ["reverting", &done], output)
-                .await
-        }
+            options,
+        } => revert::run(client, &target, &name, options, output).await,
         Command::Delete {
             snapshot: Named { target, name },
             confirm,
@@ -308,6 +256,8 @@ fn status(snapshot: &Snapshot) -> &'static str {
     match (snapshot.deleting, snapshot.current) {
         (true, _) if snapshot.dropped => "dropped; will be deleted once the VM runs or is stopped",
         (true, _) => "partly deleted; delete it again",
+        (false, true) if snapshot.undo => "undo point, current",
+        (false, false) if snapshot.undo => "undo point",
         (false, true) => "current",
         (false, false) => "",
     }
@@ -332,6 +282,7 @@ mod tests {
             description: String::new(),
             expires_at: None,
             schedule: None,
+            undo: false,
         };
         let all = [
             snapshot("a", None),

@@ -1,7 +1,9 @@
 //! `lqx template`, and `lqx vm create --template`.
 
 use api::client::Client;
+use api::endpoints;
 use api::names::{Name, Ref};
+use api::projects::ObjectKind;
 use api::templates::{Template, TemplateCreate, TemplateDeploy, TemplateUpdate};
 use api::units::Mib;
 use api::vms::{BootSpec, NicSpec};
@@ -11,6 +13,7 @@ use super::create::disk_size;
 use super::device_syntax::{self, NIC_HELP};
 use super::settings::{Current, Settings};
 use crate::args::Wait;
+use crate::commands::deletion::{Deletion, Request};
 use crate::commands::image;
 use crate::failure::Failure;
 use crate::names::{Kind, Names};
@@ -40,10 +43,12 @@ pub(crate) enum Command {
         /// New name
         name: Name,
     },
-    /// Delete a template; the VMs that were deployed from it are not affected
+    /// Move a template to the trash; the VMs that were deployed from it are not affected
     Delete {
         /// Template name or ID
         template: Ref,
+        #[command(flatten)]
+        deletion: Deletion,
     },
 }
 
@@ -124,9 +129,22 @@ pub(crate) async fn run(client: &Client, command: Command, output: Output) -> Re
                 format!("template {template} renamed to {}", renamed.name),
             )
         }
-        Command::Delete { template } => {
+        Command::Delete { template, deletion } => {
+            let request =
+                Request::new(&endpoints::template_delete, ObjectKind::Template, &template);
+            let Some(deletion) = deletion.confirm(client, request, output).await? else {
+                return Ok(());
+            };
             let template = client.template_get(&template).await?;
-            client.template_delete(template.id).await?;
+            deletion.send().await?;
+            // The reply has no body. The template is deleted, so a failed lookup is not an error.
+            let id = template.id.0;
+            if !deletion.has_trash {
+                deletion.note_outcome(id, None);
+            } else if let Ok(trash) = client.trash_list().await {
+                let entry = trash.items.iter().find(|it| it.id == id);
+                deletion.note_outcome(id, entry.map(|it| it.expires_at));
+            }
             output.object(&template, format!("template {} deleted", template.name))
         }
     }

@@ -226,7 +226,7 @@ fn figures_backup_to_started_vm() {
             assert!(guest_reads(&lab, disk_of(&lab, "copy", 0), 0, 4096) == data[..4096]);
             read.push(began.elapsed());
             lab.ok("vm power-off copy");
-            lab.ok("vm delete copy --volumes");
+            lab.ok("vm delete copy --volumes --purge");
             assert!(eventually(|| lab.names("volume list") == ["web-disk0"]));
         }
         let median = |mut times: Vec<Duration>| {
@@ -257,7 +257,7 @@ fn an_attached_disk_delays_no_backup_and_another_cluster_cannot_delete_its_sourc
     let name = text(&own["name"]);
     lab.ok(&format!("backup restore {name} --name copy --start"));
 
-    let delete = format!("backup delete {id}");
+    let delete = format!("backup delete {id} --purge");
     other.prints(1, &delete, "another cluster restores it");
     lab.ok("vm disk detach rescue web-disk0-backup");
     let locks = lab.file(REPOSITORY).join("locks");

@@ -16,7 +16,7 @@ fn a_restore_overtakes_a_prune_that_is_rewriting_packs() {
     fs::write(volume_file(&lab, "web"), &disk).unwrap();
     let new = text(&lab.json("backup create web")["id"]).to_owned();
     lab.ok("backup target set vault --upload-limit 1M");
-    lab.ok(&format!("backup delete {}", text(&old["id"])));
+    lab.ok(&format!("backup delete {} --purge", text(&old["id"])));
     let locks = lab.file(REPOSITORY).join("locks");
     assert!(eventually(|| !files_below(&locks).is_empty()));
 

@@ -144,7 +144,7 @@ fn a_new_cluster_reads_all_disks_of_an_encrypted_vm_and_stores_no_plaintext() {
 fn a_download_outlasts_a_deletion_and_a_prune_starts_soon_after_it() {
     let (lab, disk, backup) = backed_up_web();
     let mut browser = Browser::open(&lab, backup, "anna").unwrap();
-    lab.ok(&format!("backup delete {backup}"));
+    lab.ok(&format!("backup delete {backup} --purge"));
     let has_prune = || {
         let jobs = lab.cluster.hosts[0].read_state(|state| state.backup_jobs().count());
         jobs.unwrap() > 0

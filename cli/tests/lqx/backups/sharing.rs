@@ -26,17 +26,17 @@ fn another_cluster_respects_protection_and_its_deletions_are_reported() {
     add_target(&other, PASSPHRASE, 0);
     lab.ok(&format!("backup set {late} --protected yes"));
     for id in [&early, &late] {
-        other.prints(1, &format!("backup delete {id}"), "is protected");
+        other.prints(1, &format!("backup delete {id} --purge"), "is protected");
         assert_eq!(other.json(&format!("backup show {id}"))["protected"], true);
         lab.ok(&format!("backup verify {id}"));
     }
 
-    other.ok(&format!("backup delete {plain}"));
+    other.ok(&format!("backup delete {plain} --purge"));
     let next = back_up(&lab);
     lab.ok(&format!("backup verify {next}"));
     assert_eq!(alerts(&lab), ["backup_missing"]);
     lab.ok(&format!("backup set {late} --protected no"));
-    lab.ok(&format!("backup delete {late}"));
+    lab.ok(&format!("backup delete {late} --purge"));
     for cluster in [&lab, &other, &other] {
         cluster.ok("backup target rescan vault");
         assert!(alerts(cluster).is_empty());

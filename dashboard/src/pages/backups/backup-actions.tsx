@@ -8,7 +8,7 @@ import {
 } from "lucide-react";
 import { api } from "~/api/client";
 import type { VmBackup } from "~/api/generated/schema";
-import { destructiveAction } from "~/components/ConfirmDialog";
+import { deleteAction } from "~/components/DeleteDialog";
 import type { Action } from "~/components/actions";
 import { track } from "~/components/track";
 import { formatDateTime } from "~/format/time";
@@ -71,12 +71,11 @@ export function backupActions(backup: VmBackup): Action[] {
     },
     ...cancel,
     {
-      ...destructiveAction({
-        name,
+      ...deleteAction({
+        object: backup,
         operation: "vm_backup_delete",
-        description: "Other backups are not affected.",
-        losses: [`The state of ${backup.vm_name} from ${formatDateTime(backup.created_at)}`],
-        onSubmit: () => api("vm_backup_delete", { backup: id }),
+        input: { backup: id },
+        description: `It holds ${backup.vm_name} as of ${formatDateTime(backup.created_at)}. Other backups are not affected.`,
       }),
       whyNot: backup.protected ? "The backup is pinned." : undefined,
     },

@@ -1,10 +1,12 @@
 // The space of a pool or of local storage, as table columns and as a card.
 
 import type { ReactNode } from "react";
+import { Link } from "wouter";
 import type { StorageCapacity } from "~/api/generated/schema";
 import { availableBytes } from "~/api/storage";
 import { type Action, ActionButton } from "~/components/actions";
 import { formatBytes } from "~/format/units";
+import { paths } from "~/paths";
 import { Card, Properties } from "~/ui/Card";
 import { Meter } from "~/ui/Meter";
 import type { Column } from "~/ui/Table";
@@ -69,6 +71,11 @@ export function SpaceCard({ storage, unreachable, edit }: SpaceProps) {
             Capacity: formatBytes(storage.total_bytes),
             Provisioned: provisioned(storage),
             Used: used(storage),
+            Trash: !!storage.trash_bytes && (
+              <Link className="link" href={paths.trash}>
+                {formatBytes(storage.trash_bytes)}
+              </Link>
+            ),
             Free: formatBytes(storage.free_bytes),
             Available: `${formatBytes(availableBytes(storage))} for new volumes`,
             Provisioning: edit && describeLimit(storage.overcommit_percent),

@@ -38,6 +38,9 @@ export function QuotaStats({ project: { usage, quota } }: { project: Project }) 
             ) : (
               <Meter label={`${label} quota`} percent={limit ? (100 * usage[key]) / limit : 100} />
             )}
+            {key === "storage_mib" && !!usage.trash_mib && (
+              <span className="muted">Plus {format(usage.trash_mib)} in the trash</span>
+            )}
           </section>
         );
       })}

@@ -26,12 +26,12 @@ import { VmConsole } from "./VmConsole";
 import { VmEvents } from "./VmEvents";
 import { VmGuest } from "./VmGuest";
 import { VmHardware } from "./VmHardware";
-import { VmSnapshots } from "./VmSnapshots";
 import { VmSummary } from "./VmSummary";
 
 const HistoryCharts = lazy(() => import("~/components/HistoryCharts"));
 const DiagnosisCard = lazy(() => import("./DiagnosisCard"));
 const VmBackups = lazy(() => import("./VmBackups"));
+const VmSnapshots = lazy(() => import("./VmSnapshots"));
 const PARENT = { label: "Virtual machines", href: paths.vms };
 
 export function VmPage({ id, tab }: { id: string; tab?: string }) {

@@ -1,8 +1,9 @@
-import { CameraIcon, CopyIcon, HistoryIcon, PencilIcon, TimerIcon } from "lucide-react";
+import { CameraIcon, CopyIcon, HistoryIcon, PencilIcon, TimerIcon, Undo2Icon } from "lucide-react";
 import { reasonIn, vmSubject } from "~/api/availability";
 import { api } from "~/api/client";
 import { planned } from "~/api/costs";
 import type { Snapshot, SnapshotState, Vm } from "~/api/generated/schema";
+import { useWhyNotDestroy } from "~/api/trash";
 import { destructiveAction } from "~/components/ConfirmDialog";
 import { PhaseStatus } from "~/components/PhaseStatus";
 import { type Action, ActionButton, ActionMenu, CreateButton } from "~/components/actions";
@@ -22,7 +23,7 @@ const STATES: Record<SnapshotState, string> = {
   memory: "With memory",
 };
 
-export function VmSnapshots({ vm }: { vm: Vm }) {
+export default function VmSnapshots({ vm }: { vm: Vm }) {
   return (
     <Card
       title="Snapshots"
@@ -43,18 +44,18 @@ export function VmSnapshots({ vm }: { vm: Vm }) {
 }
 
 function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
+  const whyNotDestroy = useWhyNotDestroy()(vm);
   return vm.snapshots
     ?.filter((snapshot) => (snapshot.parent ?? undefined) === parent)
     .map((snapshot) => (
       <li key={snapshot.name} aria-label={snapshot.name}>
         <div className="row">
-          <span className="icon-tile">
-            <CameraIcon />
-          </span>
+          <span className="icon-tile">{snapshot.undo ? <Undo2Icon /> : <CameraIcon />}</span>
           <div className="grow">
             <strong>{snapshot.name}</strong>
             <small>
               {formatDateTime(snapshot.taken_at)} · {STATES[snapshot.state]}
+              {snapshot.undo && " · Undo point"}
               {snapshot.schedule && " · Scheduled"}
               {snapshot.expires_at && ` · Expires ${formatDateTime(snapshot.expires_at)}`}
             </small>
@@ -75,7 +76,7 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
           <ActionMenu
             name={snapshot.name}
             subject={vmSubject(vm)}
-            actions={() => snapshotActions(vm, snapshot)}
+            actions={() => snapshotActions(vm, snapshot, whyNotDestroy)}
           />
         </div>
         <ul>
@@ -92,7 +93,7 @@ function Branches({ vm, parent }: { vm: Vm; parent?: string }) {
     ));
 }
 
-function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
+function snapshotActions(vm: Vm, snapshot: Snapshot, whyNotDestroy?: string): Action[] {
   const { name } = snapshot;
   const target = { vm: vm.id, snapshot: name };
   return [
@@ -115,12 +116,15 @@ function snapshotActions(vm: Vm, snapshot: Snapshot): Action[] {
       danger: true,
       dialog: <SnapshotRevertForm vm={vm} snapshot={snapshot} />,
     },
-    destructiveAction({
-      name: `snapshot ${name}`,
-      operation: "vm_snapshot_delete",
-      description: "The current state of the VM does not change.",
-      requests: [planned("vm_snapshot_delete", target)],
-      onSubmit: () => api("vm_snapshot_delete", target),
-    }),
+    {
+      ...destructiveAction({
+        name: `snapshot ${name}`,
+        operation: "vm_snapshot_delete",
+        description: "The current state of the VM does not change. This cannot be undone.",
+        requests: [planned("vm_snapshot_delete", target)],
+        onSubmit: () => api("vm_snapshot_delete", target),
+      }),
+      whyNot: snapshot.undo ? whyNotDestroy : undefined,
+    },
   ];
 }

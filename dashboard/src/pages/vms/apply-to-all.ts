@@ -1,6 +1,8 @@
+import { api } from "~/api/client";
 import { describeError, needsConsent } from "~/api/errors";
 import type { Vm } from "~/api/generated/schema";
-import { finishTasks } from "~/api/tasks";
+import { finishTasks, withUndo, type Work } from "~/api/tasks";
+import { undoDeletion } from "~/api/trash";
 import { track } from "~/components/track";
 import { plural } from "~/format/text";
 import { closeDialog } from "~/ui/Dialog";
@@ -21,6 +23,11 @@ type Step = (vm: Vm) => Promise<unknown>;
 export function applyToAll(title: string, vms: Vm[], send: Step, concurrency = CONCURRENCY) {
   const run = forEach(vms, (vm) => finishTasks(send(vm)), concurrency);
   report(title, vms, whilePageIsOpen(run));
+}
+
+export function deleteAll(title: string, vms: Vm[]) {
+  const run = forEach(vms, (vm) => finishTasks(api("vm_delete", { vm: vm.id })));
+  report(title, vms, whilePageIsOpen(run), () => undoDeletion(vms));
 }
 
 /** Like `applyToAll`, but sends every request first, because a guest may never finish its task. */
@@ -52,13 +59,13 @@ async function forEach(vms: Vm[], step: Step, concurrency = CONCURRENCY) {
   return failures;
 }
 
-function report(title: string, vms: Vm[], run: Promise<string[]>) {
+function report(title: string, vms: Vm[], run: Promise<string[]>, undo?: Work["undo"]) {
   const outcome = run.then((failures) => {
     const summary = `${vms.length - failures.length} of ${vms.length} succeeded.`;
     if (failures.length > 0) throw new Error([summary, ...abbreviate(failures)].join("\n"));
   });
   closeDialog();
-  void track(title, outcome);
+  void track(title, withUndo(outcome, undo));
 }
 
 export const nameOfAll = (vms: Vm[]) =>

@@ -7,7 +7,7 @@ import { track } from "~/components/track";
 import { plural } from "~/format/text";
 import { BatchSummary } from "~/forms/vm-bulk";
 import { PowerDialog } from "~/forms/vm-power";
-import { applyToAll, type Batch, requestOfAll } from "./apply-to-all";
+import { applyToAll, type Batch, deleteAll, requestOfAll } from "./apply-to-all";
 import { START, type Verb } from "./power-verbs";
 
 export function powerAction(vm: Vm, { can, label, icon, warning }: Verb): Action {
@@ -45,7 +45,10 @@ export const forAll = (verb: Verb) => (batch: Batch) => {
   const { can, label, warning } = verb;
   const { vms, skipped } = batch;
   const title = `${label} ${plural(vms.length, "VM")}`;
-  const run = () => applyToAll(title, vms, (vm) => api(`vm_${can}`, { vm: vm.id }));
+  const run = () =>
+    can === "delete"
+      ? deleteAll(title, vms)
+      : applyToAll(title, vms, (vm) => api(`vm_${can}`, { vm: vm.id }));
   if (verb === START && !skipped?.length) return { run };
   const dialog =
     can === "stop" || can === "reboot" ? (

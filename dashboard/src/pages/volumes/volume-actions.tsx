@@ -1,10 +1,10 @@
 import { ArrowRightLeftIcon, CheckIcon, LockIcon, Maximize2Icon, XIcon } from "lucide-react";
 import { useState } from "react";
 import { api } from "~/api/client";
-import { planned } from "~/api/costs";
 import type { Volume } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
+import { deleteAction } from "~/components/DeleteDialog";
 import { DropSnapshotsField } from "~/components/DropSnapshotsField";
 import { FormDialog } from "~/components/FormDialog";
 import type { Action } from "~/components/actions";
@@ -76,12 +76,11 @@ const acceptAction = (volume: Volume) =>
   });
 
 export const deleteVolumeAction = (volume: Volume) =>
-  destructiveAction({
-    name: volume.name,
+  deleteAction({
+    object: volume,
     operation: "volume_delete",
-    requests: [planned("volume_delete", { volume: volume.id })],
-    typedName: volume.name,
-    onSubmit: () => api("volume_delete", { volume: volume.id }),
+    input: { volume: volume.id },
+    erasesData: true,
   });
 
 function GrowForm({ volume }: { volume: Volume }) {

@@ -125,7 +125,10 @@ async fn a_restored_and_a_new_cluster_keep_what_ceph_holds() -> Result<()> {
     let (prefix, id) = db.split_at(db.len() - 36);
     let definitions = || ceph.run(&format!("rbd image-meta list {prefix}definitions"));
     assert!(definitions()?.contains(id));
-    send(&other, &format!("volume_delete {id}"), Value::Null).await?;
+    let removal = other
+        .call(&api::endpoints::volume_delete, &[&id], &[("purge", 1)], &())
+        .await?;
+    other.task_wait(removal.task, TIMEOUT).await?;
     assert!(!definitions()?.contains(id));
     Ok(())
 }

@@ -167,8 +167,13 @@ async fn an_encrypted_lun_is_imported_only_with_its_own_label() -> Result<()> {
         let result = api.task_wait(import.task, TIMEOUT).await;
         assert_eq!(result.is_ok(), owner == Some(source), "{result:?}");
         accept(&api, import.object.id).await?;
-        api.task_wait(api.volume_delete("lun").await?.task, TIMEOUT)
-            .await?;
+        let removal = api.call(
+            &api::endpoints::volume_delete,
+            &[&"lun"],
+            &[("purge", 1)],
+            &(),
+        );
+        api.task_wait(removal.await?.task, TIMEOUT).await?;
     }
     Ok(())
 }

@@ -143,7 +143,9 @@ async fn tracking_survives_clean_stops_but_no_change_that_it_cannot_see() -> Res
 
     let stored = it.data(&format!("checkpoints/{}.json", it.vm));
     assert!(stored.exists());
-    it.api.vm_delete("web").await?;
+    (it.api)
+        .call(&api::endpoints::vm_delete, &[&"web"], &[("purge", 1)], &())
+        .await?;
     retry(async || {
         ensure!(!stored.exists());
         Ok(())

@@ -293,7 +293,8 @@ async fn only_a_change_is_written_and_a_deleted_vm_leaves_no_definition() -> Res
     // Outlasts the pause after an attempt that came before the mount.
     tokio::time::sleep(Duration::from_millis(2100)).await;
     assert_eq!(file.metadata()?.nlink(), 1);
-    wait(&api, api.vm_delete("db").await?.task).await?;
+    let removal = api.call(&api::endpoints::vm_delete, &[&"db"], &[("purge", 1)], &());
+    wait(&api, removal.await?.task).await?;
     retry(async || {
         ensure!(!path.exists(), "the definition remains");
         Ok(())
@@ -491,7 +492,8 @@ async fn a_new_daemon_removes_the_definition_of_a_deleted_vm() -> Result<()> {
         ensure!(!path.exists(), "the definition remains");
         Ok(())
     };
-    wait(&old.api, old.api.vm_delete("db").await?.task).await?;
+    let removal = (old.api).call(&api::endpoints::vm_delete, &[&"db"], &[("purge", 1)], &());
+    wait(&old.api, removal.await?.task).await?;
     retry(is_removed).await?;
     // As if the daemon had been killed before the removal.
     fs::write(&path, &stored)?;

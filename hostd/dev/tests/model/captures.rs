@@ -78,7 +78,7 @@ impl Run<'_> {
                 for field in ["resource_pool", "start_after", "backing"] {
                     backup.vm[field] = json!(ANY);
                 }
-                self.check_copy("vm_backup_restore @backup", json!({}), backup)
+                self.check_copy("vm_backup_restore @backup", json!({"copy": true}), backup)
                     .await?;
             }
             (Step::Replace | Step::ReplaceKeeping, Some((mut backup, _)), _)
@@ -151,13 +151,11 @@ impl Run<'_> {
                 .send("vm_snapshot_take @vm", json!({"name": name}))
                 .await?;
         }
-        for line in [
-            "revert @vm fork",
-            "delete @vm fork",
-            "revert @vm side",
-            "delete @vm side",
-        ] {
-            (self.send_revert(&format!("vm_snapshot_{line}"), Value::Null)).await?;
+        for name in ["fork", "side"] {
+            let line = |verb| format!("vm_snapshot_{verb} @vm {name}");
+            let request = json!({"hardware": true, "undo": false});
+            self.send_revert(&line("restore"), request).await?;
+            self.send_revert(&line("delete"), Value::Null).await?;
         }
         Ok(())
     }
@@ -186,12 +184,12 @@ impl Run<'_> {
     /// The deletion must either end, or be refused with the name of the layer that is in its way.
     async fn delete_vm_alone(&mut self) -> Result<()> {
         self.stop().await?;
-        if let Err(error) = self.delete_with("vm_delete @vm", Value::Null).await {
+        if let Err(error) = self.delete_with("vm_delete @vm purge=1", Value::Null).await {
             let findings = await_survey(self.api()).await?;
             let is_named = |it: &Value| format!("{error:#}").contains(&text(&it["id"]));
             ensure!(findings.iter().any(is_named), error);
             self.delete_unknown_layers().await?;
-            self.api().call("vm_delete @vm").await?;
+            self.api().call("vm_delete @vm purge=1").await?;
         }
         self.state().vm = Value::Null;
         self.site().snapshots.clear();
@@ -228,11 +226,8 @@ impl Run<'_> {
             .then_some(Refusal::RevertMemoryWithOtherSeeds);
         let is_lost = up_to == Class::Hardware && site.lacks_network_of(snapshot);
         let refusal = is_lost.then_some(Refusal::RevertToLostNetwork).or(refusal);
-        let line = |verb| format!("vm_snapshot_{verb} @vm s{index}");
-        let (line, body) = match hardware {
-            true => (line("revert"), Value::Null),
-            false => (line("restore"), json!({"hardware": false})),
-        };
+        let line = format!("vm_snapshot_restore @vm s{index}");
+        let body = json!({"hardware": hardware, "undo": false});
         let reply = self.send_revert(&line, body).await;
         if !accepted(reply, refusal)? {
             return Ok(());
@@ -256,6 +251,7 @@ impl Run<'_> {
         let deletes = how == Step::RestoreDeleting;
         let request = json!({
             "in_place": true, "delete_replaced": deletes, "instant": how == Step::RestoreInstantly,
+            "undo": false,
         });
         match deletes {
             true => {
@@ -358,7 +354,7 @@ impl Run<'_> {
 
     pub async fn delete_vm(&mut self) -> Result<()> {
         self.stop().await?;
-        self.delete_with("vm_delete @vm volumes=1", Value::Null)
+        self.delete_with("vm_delete @vm volumes=1 purge=1", Value::Null)
             .await?;
         self.state().delete_with_volumes();
         self.site().snapshots.clear();

@@ -116,9 +116,10 @@ impl Run<'_> {
             json!({"name": "attached", "memory": true}),
         )
         .await?;
-        for line in [&detach, &format!("vm_snapshot_revert {snapshot}"), &detach] {
-            api.call(line).await?;
-        }
+        let revert = format!("vm_snapshot_restore {snapshot}");
+        api.call(&detach).await?;
+        api.send(&revert, json!({"undo": false})).await?;
+        api.call(&detach).await?;
         self.stop().await?;
         self.api()
             .call(&format!("vm_snapshot_delete {snapshot}"))

@@ -9,7 +9,8 @@
 //!
 //! Every task also ends or names what it waits for, no hint advises deleting intact data, and a
 //! request that the table of conflicts allows during a backup succeeds. A VM that is shown as
-//! protected fails over when its host is lost.
+//! protected fails over when its host is lost. Whatever an operator deletes or overwrites can be
+//! brought back.
 //!
 //! To add a step, give it a [`steps::Step`], list it in `steps.rs`, and write one function that
 //! sends its requests and updates the model.
@@ -28,6 +29,7 @@ mod disorder;
 mod host_loss;
 mod schedules;
 mod sites;
+mod undo;
 
 mod clocks;
 mod recovery;

@@ -345,8 +345,8 @@ impl Run<'_> {
         let listed = self.api().list("vm_snapshot_list @vm").await?;
         for number in (whole..self.site().snapshots.len()).rev() {
             if listed.iter().any(|it| it["name"] == format!("s{number}")) {
-                let line = format!("vm_snapshot_revert @vm s{number}");
-                let has_reverted = self.api().attempt(&line, Value::Null).await;
+                let line = format!("vm_snapshot_restore @vm s{number}");
+                let has_reverted = self.api().attempt(&line, json!({"undo": false})).await;
                 self.check_kept()?;
                 ensure!(!has_reverted?, "the VM reverts to a snapshot that is lost");
                 (self

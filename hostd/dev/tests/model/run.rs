@@ -121,6 +121,7 @@ impl<'a> Run<'a> {
             self.outcome.steps.push(step);
             let applies = Box::pin(self.change(step)).await?
                 || Box::pin(self.capture_or_return(step)).await?
+                || Box::pin(self.lose_and_undo(step)).await?
                 || Box::pin(self.cross_sites(step)).await?
                 || Box::pin(self.recover(step)).await?
                 || Box::pin(self.change_repository(step)).await?

@@ -76,10 +76,19 @@ pub enum Step {
     RestoreDeleting,
     RestoreInstantly,
     RestoreCopy,
-    /// Deletes the VM, and restores it with its identity.
+    /// Purges the VM, and restores it with its identity.
     Replace,
     /// The same, but the deletion keeps the volumes, and so has to merge the snapshots.
     ReplaceKeeping,
+
+    /// An operator deletes the VM with its volumes and its backup, and restores them from the trash.
+    Trash,
+    /// The same, but each volume is deleted after the VM.
+    TrashApart,
+    /// An operator reverts to the oldest snapshot, and undoes that.
+    UndoRevert,
+    /// The same for a restore in place that deletes the replaced volumes.
+    UndoRestore,
 
     /// Protects or reprotects the VM if necessary, and sends a point.
     Replicate,
@@ -158,7 +167,7 @@ const DISORDER: &[Step] = &[
 #[rustfmt::skip]
 const JOBS: &[Step] = &[
     Backup, Restore, RestoreDeleting, RestoreCopy, MoveVolume(0), MoveVolume(1), MoveRunning,
-    Evacuate, Snapshot, Revert, DeleteSnapshots, CloneVm,
+    Evacuate, Snapshot, Revert, DeleteSnapshots, CloneVm, UndoRevert, UndoRestore, TrashApart,
 ];
 
 const STORAGE: &[Step] = &[On("nfs"), On("linked"), On("lun"), On("ceph")];
@@ -183,7 +192,7 @@ const DEPARTURES: &[&[Step]] = &[
     &[Snapshot, Save, Revert], &[MemorySnapshot, Save, Snapshot],
     &[Snapshot, Save, DeleteSnapshots, Snapshot], &[Save, MoveVolume(1)], &[Save, MoveVolume(0)],
     &[MoveVolume(0), Save, MoveVolume(0)], &[Save, InsertDisk], &[Save, Migrate], &[Save, Backup],
-    &[Backup, Save, RestoreDeleting], &[Backup, Save, Replace],
+    &[Backup, Save, RestoreDeleting], &[Backup, Save, Replace], &[Save, Trash],
 ];
 
 #[rustfmt::skip]
@@ -196,6 +205,8 @@ const QUICK_EVENTS: &[&[Step]] = &[
     &[Behind("second"), Ahead("second"), FarFuture],
     &[Snapshot, ScheduleSnapshots, SchedulePower, Revert],
     &[Set("on_host_loss"), Snapshot, LoseHost],
+    &[On("lun"), Snapshot, Backup, TrashApart, KillDaemon, UndoRevert, UndoRestore, Revert],
+    &[On("ceph"), Snapshot, Backup, Trash, Cancel, UndoRevert, UndoRestore, Revert],
     &[SchedulePower, ExpireSnapshot, Save, RestoreConfiguration, Ahead("first"), Revert],
 ];
 
@@ -255,6 +266,7 @@ const FRAMES: &[Frame] = &[
     [&[Backup], &[Restore], &[RestoreInstantly]],
     [&[Snapshot], &[CloneSnapshot, RevertHardware], &[DeleteFork, RevertHardware]],
     [&[Snapshot, Backup], &[RestoreDeleting], &[Revert, DeleteSnapshots]],
+    [&[MemorySnapshot, Backup], &[Trash, UndoRevert], &[TrashApart, UndoRestore, Revert]],
     [&[Backup], &[RestoreCopy], &[CloneVm]],
     [&[Replicate], &[Replicate], &[FailoverDeleted]],
     [&[Replicate], &[Failover], &[Failback]],
@@ -289,7 +301,7 @@ pub fn quick(random: &mut Random) -> Vec<Sequence> {
     for hand in deck().chunks(8) {
         sequences.push(fill(FRAMES[1], [hand, &[]]));
     }
-    for (frame, hand) in FRAMES[2..8].iter().zip(deck().chunks(2)) {
+    for (frame, hand) in FRAMES[2..9].iter().zip(deck().chunks(2)) {
         sequences.push(fill(*frame, [hand, &[]]));
     }
     sequences.extend(QUICK_EVENTS.iter().map(|it| it.to_vec()));
@@ -460,6 +472,8 @@ impl Step {
                     | RestoreInstantly
                     | Replace
                     | ReplaceKeeping
+                    | UndoRevert
+                    | UndoRestore
             )
     }
 

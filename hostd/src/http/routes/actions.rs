@@ -4,17 +4,23 @@ use api::ApiError;
 use api::endpoints::{self as table, Info};
 use api::ids::TaskId;
 use api::names::Ref;
+use api::projects::ObjectKind;
 use api::units::{Mib, Millis};
 use api::users::{Role, UserUpdate};
 use api::vms::Can;
 use api::volumes::VolumeUpdate;
 use hostd_state::jobs::exports::Subject;
+use hostd_state::records::access::ObjectId;
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::records::{Problem, Reason};
 use hostd_state::rules::access::Resource;
 use hostd_state::rules::conflicts::Operation;
 use hostd_state::{Command, Meta, Refused, State};
+use uuid::Uuid;
 
+use super::images::purge_image;
+use super::trash::deletion;
+use super::volumes::purge_volume;
 use crate::auth::policy::authorize_endpoint;
 use crate::http::call::{Call, Reply};
 use crate::http::error::{internal, not_found};
@@ -130,7 +136,7 @@ pub(super) async fn volume_actions(call: Call) -> Result<Reply, ApiError> {
             ),
             (
                 &table::volume_delete.info,
-                dry_run(state, Command::VolumeDelete { volume, task }),
+                deletable(state, ObjectKind::Volume, volume.0, purge_volume),
             ),
         ])
     })
@@ -139,8 +145,8 @@ pub(super) async fn volume_actions(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn image_actions(call: Call) -> Result<Reply, ApiError> {
     actions(call, "image", |state, reference| {
-        let (image, task) = (state.image_ref(reference)?.id, TaskId::mint());
-        let verdict = dry_run(state, Command::ImageDelete { image, task });
+        let image = state.image_ref(reference)?.id;
+        let verdict = deletable(state, ObjectKind::Image, image.0, purge_image);
         Some(vec![(&table::image_delete.info, verdict)])
     })
     .await
@@ -204,6 +210,16 @@ async fn actions(
         verdicts.into_iter().map(explained).collect()
     })?;
     call.page(items, revision, usize::MAX)
+}
+
+fn deletable(
+    state: &State,
+    kind: ObjectKind,
+    id: Uuid,
+    purge: fn(Uuid, TaskId) -> Command,
+) -> Result<(), Refused> {
+    let (object, task) = (ObjectId { kind, id }, TaskId::mint());
+    dry_run(state, deletion(state, object, false, task, purge))
 }
 
 fn dry_run(state: &State, command: Command) -> Result<(), Refused> {

@@ -20,6 +20,7 @@ use api::vms::{DEVICES_MAX, VmUpdate};
 use api::volumes::Volume;
 use hostd_state::jobs::backups::{BackupChange, BackupDiskIds, RestoreIds};
 use hostd_state::rules::access::Resource;
+use hostd_state::rules::trash_space::Container;
 use hostd_state::{Command, Refused, State};
 use uuid::Uuid;
 
@@ -27,6 +28,7 @@ use super::vms::{self, random_macs};
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
+use crate::http::purging;
 
 /// How long a change of protection waits to reach the repository.
 const PROTECTION_WAIT: Duration = Duration::from_secs(10);
@@ -112,7 +114,11 @@ pub(super) async fn backup_target_prune(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn backup_target_delete(call: Call) -> Result<Reply, ApiError> {
     let (target, object) = target_of(&call)?;
-    delete(call, &object, BackupChange::TargetDelete { target }).await
+    let change = BackupChange::TargetDelete { target };
+    let is_busy = move |state: &State| state.backup_jobs().any(|job| job.target == target);
+    let removal = command(change.clone());
+    purging::before_removal(&call, Container::Target(target), &removal, is_busy).await?;
+    delete(call, &object, change).await
 }
 
 fn may_manage(call: &Call, state: &State, resource: Resource) -> Result<(), ApiError> {
@@ -205,8 +211,8 @@ pub(super) async fn vm_backup_restore_mapped(call: Call) -> Result<Reply, ApiErr
 }
 
 pub(super) async fn vm_backup_restore_preview(call: Call) -> Result<Reply, ApiError> {
-    let request: VmRestoreMapped = call.body()?;
-    let command = restore_command(&call, backup_of(&call)?.0, request.clone())?;
+    let mut request: VmRestoreMapped = call.body()?;
+    let command = restore_command(&call, backup_of(&call)?.0, &mut request)?;
     let (state, revision) = call.look(State::clone)?;
     let mut preview = VmRestorePreview::default();
     preview.warnings = try_restore(&call, state, &command, &request.restore)?;
@@ -237,12 +243,17 @@ fn authorize_choices(
     })
 }
 
+/// Also completes `request` with its defaults.
 fn restore_command(
     call: &Call,
     backup: BackupId,
-    mut request: VmRestoreMapped,
+    request: &mut VmRestoreMapped,
 ) -> Result<Command, ApiError> {
-    authorize_choices(call, backup, &request)?;
+    authorize_choices(call, backup, request)?;
+    let (former, _) = call.look(|state| state.restore_defaults(backup, &mut request.restore))?;
+    if request.restore.in_place {
+        request.restore.undo = super::snapshots::undo_choice(call, request.restore.undo)?;
+    }
     super::time_zones::resolve_update(&mut request.restore.settings)?;
     // The state machine refuses a backup that has no contents.
     let has_folders = request.restore.settings.folders.is_none();
@@ -262,13 +273,13 @@ fn restore_command(
         backup,
         ids: RestoreIds {
             task: TaskId::mint(),
-            vm: VmId::mint(),
+            vm: former.unwrap_or_else(VmId::mint),
             volumes: volumes.collect(),
             macs: random_macs(DEVICES_MAX)?,
         },
         host: call.context.host()?,
-        spec: Box::new(request.restore),
-        security_groups: request.security_groups,
+        spec: Box::new(request.restore.clone()),
+        security_groups: request.security_groups.clone(),
     }))
 }
 
@@ -290,13 +301,14 @@ fn try_restore(
     Ok(warnings.unwrap_or_default())
 }
 
-async fn restore(call: Call, request: VmRestoreMapped) -> Result<Reply, ApiError> {
-    let ((backup, object), spec) = (backup_of(&call)?, &request.restore);
+async fn restore(call: Call, mut request: VmRestoreMapped) -> Result<Reply, ApiError> {
+    let (backup, object) = backup_of(&call)?;
+    let command = restore_command(&call, backup, &mut request)?;
+    let spec = &request.restore;
     let object = match &spec.name {
         Some(name) => format!("{object} as {name}"),
         None => format!("{object} in place"),
     };
-    let command = restore_command(&call, backup, request.clone())?;
     // A quick restore can have ended before its job could be read.
     let tried = try_restore(&call, call.look(State::clone)?.0, &command, spec);
     let (revision, outcome) = call.propose(&object, command).await?;
@@ -360,14 +372,10 @@ pub(super) async fn vm_backup_attach_disk(call: Call) -> Result<Reply, ApiError>
 
 pub(super) async fn vm_backup_delete(call: Call) -> Result<Reply, ApiError> {
     let host = call.context.host()?;
-    call.remove(
-        "backup",
-        |state, reference| state.backup_ref(reference).map(|it| it.id.0),
-        |id, task| {
-            let backup = BackupId(id);
-            command(BackupChange::Delete { backup, task, host })
-        },
-    )
+    super::trash::delete(call, ObjectKind::Backup, |id, task| {
+        let backup = BackupId(id);
+        command(BackupChange::Delete { backup, task, host })
+    })
     .await
 }
 

@@ -8,7 +8,7 @@ use api::{ApiError, ErrorCode};
 use hostd_state::records::access::{GrantRecord, GrantScope};
 use hostd_state::rules::access::{Actions, Resource};
 use hostd_state::transitions::access::AccessChange;
-use hostd_state::{Command, State};
+use hostd_state::{Command, Feature, State};
 use uuid::Uuid;
 
 use crate::auth::policy::authorize;
@@ -26,7 +26,7 @@ pub(super) async fn grant_list(call: Call) -> Result<Reply, ApiError> {
             (Some(selected), GrantScope::Vm(id)) => state.project_of(id.0) == Some(selected),
             (Some(_), GrantScope::Cluster) => false,
         };
-        let grants = state.grants().filter(|it| manages(&call, state, it));
+        let grants = (state.live_grants()).filter(|it| manages(&call, state, it));
         let views = grants.filter(is_selected).map(|it| state.grant_view(it));
         views.flatten().collect()
     })
@@ -35,7 +35,7 @@ pub(super) async fn grant_list(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn grant_get(call: Call) -> Result<Reply, ApiError> {
     let id: GrantId = call.id("grant")?;
     let (found, revision) = call.look(|state| {
-        let grant = state.grants().find(|grant| grant.id == id);
+        let grant = state.live_grants().find(|grant| grant.id == id);
         let grant = grant.filter(|grant| manages(&call, state, grant))?;
         state.grant_view(grant).ok()
     })?;
@@ -134,7 +134,8 @@ fn require_role(
     if require(Action::ClusterAdmin).is_ok() {
         return Ok(());
     }
-    let actions: Actions = role.actions.iter().copied().collect();
+    let is_known = |it: &Action| *it != Action::Destroy || state.has(Feature::Trash);
+    let actions: Actions = role.actions.iter().copied().filter(is_known).collect();
     let mut effective = actions.effective_in(scope.kind()).iter();
     effective.try_for_each(require).map_err(|error| ApiError {
         hint: "you can grant and revoke only actions that you hold in the same scope".to_owned(),

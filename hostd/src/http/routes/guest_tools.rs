@@ -49,7 +49,7 @@ pub(super) async fn publish(
     };
     let (ready, revision) = call.look(|state| {
         let mut here = state
-            .images()
+            .live_images()
             .filter(|it| state.project_of(it.id.0).is_some_and(|id| id.is_default()))
             .filter(|it| it.phase_on(host) == Some(ImagePhase::Ready));
         let found = here.find(|it| it.kind == promise.kind && it.sha256 == promise.sha256);

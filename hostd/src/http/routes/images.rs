@@ -108,15 +108,12 @@ pub(super) async fn image_pull(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn image_delete(call: Call) -> Result<Reply, ApiError> {
-    call.remove(
-        "image",
-        |state, reference| state.image_ref(reference).map(|i| i.id.0),
-        |id, task| Command::ImageDelete {
-            image: ImageId(id),
-            task,
-        },
-    )
-    .await
+    super::trash::delete(call, ObjectKind::Image, purge_image).await
+}
+
+pub(super) fn purge_image(id: uuid::Uuid, task: TaskId) -> Command {
+    let image = ImageId(id);
+    Command::ImageDelete { image, task }
 }
 
 pub(super) async fn image_download(call: Call) -> Result<Reply, ApiError> {

@@ -11,6 +11,7 @@ use api::users::{Role, Secret};
 use api::{ApiError, ErrorCode};
 use hostd_state::records::hosts::Peer;
 use hostd_state::records::{Problem, Reason};
+use hostd_state::rules::trash_space::Container;
 use hostd_state::transitions::edits::Edit;
 use hostd_state::transitions::joining;
 use hostd_state::{Command, State};
@@ -21,6 +22,7 @@ use super::tokens::capped_expiry;
 use crate::auth::token;
 use crate::http::call::{Call, Reply};
 use crate::http::error::{bad_request, internal, not_found};
+use crate::http::purging;
 use crate::joining::Joining;
 
 /// What throttles those who ask to join: it has no name of its own, and names have no space.
@@ -120,6 +122,13 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
     let remove = async || {
         let (lost, _) = call.look(|state| joining::lost_with(state, id))?;
         let removal = Command::HostRemove { host: id, force };
+        // The removal waits for a host that is still purging. Another host loses its data anyway.
+        if call
+            .look(|state| state.host(id).is_some_and(|it| it.is_up()))?
+            .0
+        {
+            purging::before_removal(&call, Container::Host(id), &removal, |_| false).await?;
+        }
         let (revision, _) = call.propose(&object, removal).await?;
         Ok::<_, ApiError>((lost, revision))
     };
@@ -128,8 +137,10 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
             // The request's idempotency key and audit record belong to the removal.
             let copy = Command::HostImagesHandOver { host: id };
             call.context.cluster()?.propose(call.meta(), copy).await?;
-            // The second request waits for the copies, so nothing is lost.
-            (Vec::new(), remove().await?.1)
+            // The second request waits for the copies, so no image is lost.
+            let (mut lost, revision) = remove().await?;
+            lost.retain(|it| !it.starts_with("image "));
+            (lost, revision)
         }
         result => result?,
     };

@@ -63,6 +63,7 @@ mod time_zones;
 mod timeline;
 mod tokens;
 mod totp;
+mod trash;
 mod ups;
 mod users;
 mod verification;
@@ -105,6 +106,7 @@ mod handlers {
     pub(super) use super::sites::*;
     pub(super) use super::stored_vms::*;
     pub(super) use super::test_guest::*;
+    pub(super) use super::trash::*;
     pub(super) use super::ups::*;
     pub(super) use super::verification::*;
     pub(super) use super::{

@@ -43,7 +43,7 @@ fn effective(state: &State, rights: &Rights) -> EffectiveAccess {
         name: project.name.clone(),
         actions: actions(Resource::Project(project.id), ScopeKind::Project),
     });
-    let vms = rights.vms().filter_map(|id| state.vm(id));
+    let vms = rights.vms().filter_map(|id| state.live_vm(id));
     let vms = vms.map(|vm| VmAccess {
         id: vm.id,
         name: vm.name.clone(),

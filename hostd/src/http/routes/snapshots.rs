@@ -6,6 +6,7 @@ use api::ids::{TaskId, VmId};
 use api::names::Name;
 use api::snapshots::{Snapshot, SnapshotExpiry, SnapshotRevert, SnapshotUpdate};
 use hostd_state::jobs::schedules::ScheduleChange;
+use hostd_state::records::Feature;
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::transitions::edits::Edit;
 use hostd_state::{Command, Meta, State};
@@ -83,11 +84,12 @@ pub(super) async fn vm_snapshot_restore_preview(call: Call) -> Result<Reply, Api
 /// A caller who may not configure the VM gets a revert that adds and removes no device.
 fn revert(call: &Call, mut spec: SnapshotRevert) -> Result<Command, ApiError> {
     let (name, vm, task) = (snapshot_name(call)?, target(call)?.0, TaskId::mint());
+    spec.undo = undo_choice(call, spec.undo)?;
     let allowed = authorize(call, Action::VmConfigure, call.admission.resource);
     match allowed {
         Ok(()) => spec.hardware = spec.hardware.or(Some(true)),
         Err(error) if spec.hardware == Some(true) || spec.security_groups => return Err(error),
-        Err(_) if spec.discard_memory => spec.hardware = None,
+        Err(_) if spec.discard_memory || spec.undo.is_some() => spec.hardware = None,
         Err(_) => return Ok(command(vm, SnapshotAct::Revert, name)),
     }
     let change = Box::new(Edit::SnapshotRevert {
@@ -97,6 +99,14 @@ fn revert(call: &Call, mut spec: SnapshotRevert) -> Result<Command, ApiError> {
         spec,
     });
     Ok(Command::Edit { change })
+}
+
+/// The value of `undo` to log. Older hosts know no such field, and keep nothing anyway.
+pub(super) fn undo_choice(call: &Call, asked: Option<bool>) -> Result<Option<bool>, ApiError> {
+    Ok(match call.look(|state| state.has(Feature::UndoPoints))?.0 {
+        true => asked.or(Some(true)),
+        false => asked.filter(|keeps| *keeps),
+    })
 }
 
 pub(super) fn command(vm: VmId, act: SnapshotAct, name: Name) -> Command {

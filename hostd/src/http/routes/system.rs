@@ -41,7 +41,7 @@ pub(super) async fn openapi_get(_: Call) -> Result<Reply, ApiError> {
 pub(super) async fn metrics_get(call: Call) -> Result<Reply, ApiError> {
     let context = &call.context;
     let (vms, _) = call.look(|state| {
-        let mine = state.vms().filter(|vm| Some(vm.host) == context.host);
+        let mine = state.live_vms().filter(|vm| Some(vm.host) == context.host);
         mine.map(|vm| (vm.id, state.qualified_name(vm)))
             .collect::<Vec<_>>()
     })?;

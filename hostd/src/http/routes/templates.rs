@@ -87,14 +87,11 @@ pub(super) async fn template_update(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn template_delete(call: Call) -> Result<Reply, ApiError> {
-    let (template, object) = target(&call)?;
-    let change = TemplateChange::Delete;
-    let (revision, _) = call
-        .propose(&object, Command::Template { template, change })
-        .await?;
-    Ok(Reply::Empty {
-        revision: Some(revision),
-    })
+    let purge = |id, _| Command::Template {
+        template: TemplateId(id),
+        change: TemplateChange::Delete,
+    };
+    super::trash::delete(call, ObjectKind::Template, purge).await
 }
 
 pub(super) async fn template_deploy(call: Call) -> Result<Reply, ApiError> {

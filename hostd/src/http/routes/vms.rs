@@ -326,19 +326,15 @@ pub(super) async fn vm_delete(call: Call) -> Result<Reply, ApiError> {
     if with_volumes {
         authorize_volumes(&call)?;
     }
-    call.remove(
-        "vm",
-        |state, reference| state.vm_ref(reference).map(|vm| vm.id.0),
-        |id, task| match with_volumes {
-            false => Command::VmDelete { vm: VmId(id), task },
-            true => Command::Storage {
-                change: hostd_state::apply::command::storage::StorageChange::DeleteVm {
-                    vm: VmId(id),
-                    task,
-                },
+    super::trash::delete(call, ObjectKind::Vm, |id, task| match with_volumes {
+        false => Command::VmDelete { vm: VmId(id), task },
+        true => Command::Storage {
+            change: hostd_state::apply::command::storage::StorageChange::DeleteVm {
+                vm: VmId(id),
+                task,
             },
         },
-    )
+    })
     .await
 }
 

@@ -121,13 +121,10 @@ pub(super) async fn volume_move_cancel(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn volume_delete(call: Call) -> Result<Reply, ApiError> {
-    call.remove(
-        "volume",
-        |state, reference| state.volume_ref(reference).map(|v| v.id.0),
-        |id, task| Command::VolumeDelete {
-            volume: VolumeId(id),
-            task,
-        },
-    )
-    .await
+    super::trash::delete(call, ObjectKind::Volume, purge_volume).await
+}
+
+pub(super) fn purge_volume(id: uuid::Uuid, task: TaskId) -> Command {
+    let volume = VolumeId(id);
+    Command::VolumeDelete { volume, task }
 }

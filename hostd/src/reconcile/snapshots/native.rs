@@ -2,7 +2,7 @@
 
 use api::volumes::VolumePhase;
 use hostd_state::Fault;
-use hostd_state::records::vms::snapshots::{SnapshotAct, written};
+use hostd_state::records::vms::snapshots::SnapshotAct;
 
 use super::{Agreed, SnapshotLoop, Work, size};
 use crate::storage::Overlays;
@@ -20,9 +20,10 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                     .taken
                     .iter()
                     .find(|it| it.number == work.number);
+                let new = vm.snapshots.work.as_ref()?.stage().volumes_to_take(vm);
                 let included = vm.volumes().filter(|id| match taken {
                     Some(taken) => taken.disks.iter().any(|disk| disk.volume == *id),
-                    None => written(vm).any(|it| it == *id),
+                    None => new.contains(id),
                 });
                 let volumes = included.filter_map(|id| state.volume(id)).filter(|it| {
                     !state.pool_properties(it.pool).has_chains()

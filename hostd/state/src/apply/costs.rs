@@ -4,21 +4,25 @@
 
 use api::costs::{Effect, EffectKind};
 use api::failover::OnHostLoss;
+use api::images::ImagePhase;
+use api::projects::ObjectKind;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use uuid::Uuid;
 
 use super::{Command, scope};
 use crate::jobs::backups::BackupChange;
+use crate::records::backups::{Restore, Work};
 use crate::records::vms::StopMode;
 use crate::records::vms::changes::VmChange;
-use crate::records::vms::snapshots::{SnapshotAct, written};
+use crate::records::vms::snapshots::{SnapshotAct, Undo, written};
 use crate::records::volumes::moves::MoveStage;
 use crate::records::{Meta, Reason, Refused, State, VmRecord, refused};
 use crate::rules::vms::failover::takes_lease;
 use crate::transitions::edits::Edit;
 use crate::transitions::projects::ProjectChange;
-use crate::transitions::vms::snapshots::differences;
+use crate::transitions::trash::kept::assuming_merges;
+use crate::transitions::vms::snapshots::{differences, undo};
 use crate::transitions::{Step, vms};
 
 impl Command {
@@ -67,7 +71,8 @@ impl State {
         let results = commands.iter().map(|(meta, command)| {
             after.understood(meta, command)?;
             let revision = after.revision() + 1;
-            rehearse(&mut Step::begin(&mut after, revision, meta), meta, command)
+            let step = &mut Step::begin(&mut after, revision, meta);
+            assuming_merges(step, |step| rehearse(step, meta, command))
         });
         let results = results.collect();
         (effects(self, &after, self.revision() + 1), results)
@@ -134,15 +139,17 @@ fn effects(before: &State, after: &State, since: u64) -> Vec<Effect> {
     };
     let has_new_schedules = before.backups.schedules != after.backups.schedules;
     let is_written = |id| after.volume(id).is_some_and(|it| it.revision >= since);
-    for new in after.vms() {
+    for new in after.live_vms() {
         if (has_new_schedules || new.revision >= since || new.volumes().any(is_written))
-            && let Some(old) = before.vm(new.id)
+            && let Some(old) = before.live_vm(new.id)
         {
             found.vm(old, new);
         }
     }
+    found.trash();
+    found.images_and_backups();
     for new in after
-        .volumes()
+        .live_volumes()
         .filter(|it| it.phase == VolumePhase::Deleting)
     {
         if before
@@ -165,6 +172,11 @@ fn effects(before: &State, after: &State, since: u64) -> Vec<Effect> {
     found.all
 }
 
+fn named(state: &State, kind: ObjectKind, id: Uuid) -> String {
+    let name = state.object(kind, id).map_or("", |it| it.name.as_str());
+    format!("{} `{name}`", kind.noun())
+}
+
 struct Found<'a> {
     before: &'a State,
     after: &'a State,
@@ -185,9 +197,67 @@ impl Found<'_> {
         self.add(
             EffectKind::Deletes,
             object,
-            format!("{what} would be deleted"),
+            format!("{what} would be deleted for good"),
             false,
         );
+    }
+
+    /// The objects that enter the trash, and those that are purged from it.
+    fn trash(&mut self) {
+        let (before, after) = (self.before, self.after);
+        for (id, entry) in after.trash_entries() {
+            if !before.is_trashed(id) {
+                let what = named(before, entry.kind, id);
+                let message = format!("{what} would be moved to the trash");
+                self.add(EffectKind::Deletes, id, message, false);
+            }
+        }
+        for (id, entry) in before.trash_entries() {
+            let is_restored = after.object(entry.kind, id).is_some() && !after.is_trashed(id);
+            if after.trash_entry(id).is_none() && !is_restored {
+                self.deleted(id, named(before, entry.kind, id));
+            }
+            let Some(old) = before.vm(api::ids::VmId(id)).filter(|_| !is_restored) else {
+                continue;
+            };
+            let (name, new) = (&old.name, after.vm(old.id));
+            let new = new.filter(|_| after.trash_entry(id).is_some());
+            if old.tpm && new.is_none() {
+                self.deleted(id, format!("the TPM state of VM `{name}`"));
+            }
+            for snapshot in old.snapshots.taken.iter().filter(|it| !it.hidden && !it.deleting) {
+                let now = new.and_then(|it| it.snapshots.named(&snapshot.name));
+                if now.is_none_or(|it| it.deleting) {
+                    let what = format!("snapshot `{}` of VM `{name}` in the trash", snapshot.name);
+                    self.deleted(id, what);
+                }
+            }
+        }
+    }
+
+    /// The images, templates and backups that are deleted without entering the trash.
+    fn images_and_backups(&mut self) {
+        let (before, after) = (self.before, self.after);
+        let is_present = |state: &State, id| {
+            (state.image(id)).is_some_and(|it| it.phase != ImagePhase::Deleting)
+        };
+        let images = (before.live_images().map(|it| it.id))
+            .filter(|id| is_present(before, *id) && !is_present(after, *id))
+            .map(|id| (ObjectKind::Image, id.0));
+        let templates = (before
+            .live_templates()
+            .map(|it| (ObjectKind::Template, it.id.0)))
+        .filter(|(kind, id)| after.object(*kind, *id).is_none());
+        let jobs = (after.backup_jobs()).filter(|it| before.backup_job(it.task).is_none());
+        let backups = jobs.flat_map(|it| match &it.work {
+            Work::Delete { backups } => backups.as_slice(),
+            _ => &[],
+        });
+        let backups = backups.filter(|id| !before.is_trashed(id.0));
+        let backups = backups.map(|id| (ObjectKind::Backup, id.0));
+        for (kind, id) in images.chain(templates).chain(backups) {
+            self.deleted(id, named(before, kind, id));
+        }
     }
 
     fn vm(&mut self, old: &VmRecord, new: &VmRecord) {
@@ -244,8 +314,29 @@ impl Found<'_> {
         if let (None, Some(work)) = (&old.snapshots.work, &new.snapshots.work)
             && work.act == SnapshotAct::Revert
         {
-            self.deleted(id, format!("the present state of VM `{name}`"));
+            let what = format!("the present state of VM `{name}`");
+            self.replaced(new, Some(what), work.undo.as_ref());
         }
+        let is_new = |it: &&Restore| it.vm == new.id && !self.before.is_restoring(it.vm);
+        if let Some(plan) = self.after.restores().find(is_new) {
+            let has_tpm = undo::overwrites_tpm(self.before, old);
+            let what = has_tpm.then(|| format!("the TPM state of VM `{name}`"));
+            self.replaced(new, what, plan.undo.as_ref());
+        }
+    }
+
+    /// The effects of a revert or a restore in place that overwrites `what`.
+    fn replaced(&mut self, vm: &VmRecord, what: Option<String>, keeping: Option<&Undo>) {
+        if let Some(message) = undo::eviction(vm, keeping) {
+            self.add(EffectKind::Deletes, vm.id.0, message, false);
+        }
+        let Some(what) = what else { return };
+        let message = match undo::why_final(self.after, keeping) {
+            Some(why) => format!("{what} would be deleted: {why}"),
+            None => format!("{what} would be replaced, and kept as an undo point"),
+        };
+        let is_unasked = matches!(keeping, Some(Undo::Impossible(_)));
+        self.add(EffectKind::Deletes, vm.id.0, message, is_unasked);
     }
 
     fn failover(&mut self, old: &VmRecord, new: &VmRecord) {

@@ -3,9 +3,11 @@
 use crate::apply::command::storage;
 use crate::apply::{Command, level, replication};
 use crate::jobs::{
-    backups, cluster_update, confirmation, host_boot, imports, shutdown, sites, tasks, verification,
+    backups, cluster_update, confirmation, host_boot, imports, removals, shutdown, sites, tasks,
+    verification,
 };
 use crate::records::hosts::{Applicant, JoinTokenRecord};
+use crate::records::pools::PendingRemoval;
 use crate::records::users::TokenRecord;
 use crate::records::{Outcome, Refused};
 use crate::transitions::vms::apply::pending::superseding;
@@ -18,6 +20,7 @@ use crate::transitions::{
 impl Step<'_> {
     pub(crate) fn carry_out(&mut self, command: &Command) -> Result<Outcome, Refused> {
         replication::check(self.state, command)?;
+        super::destruction::check(self, command)?;
         match command {
             Command::AuditNote => Ok(Outcome::default()),
             Command::Verification { change } => verification::apply(self, change),
@@ -28,7 +31,7 @@ impl Step<'_> {
                 self.task_waits(*task, why.as_ref());
                 Ok(Outcome::default())
             }
-            Command::Edit { change } => edits::apply(self, change),
+            Command::Edit { change } => crate::jobs::trash::reverts::edit(self, change),
 
             Command::HostRegister {
                 host,
@@ -154,6 +157,9 @@ impl Step<'_> {
             Command::Token { token, change } => tokens::apply(self, *token, change),
             Command::TokenRevoke { token } => users::token_revoke(self, *token),
             Command::Access { change } => access::apply(self, change),
+            Command::Project {
+                change: projects::ProjectChange::Delete { id },
+            } => removals::delete_project(self, *id),
             Command::Project { change } => projects::apply(self, change),
 
             Command::ImageCreate {
@@ -234,6 +240,7 @@ impl Step<'_> {
             Command::ObsoleteRemoved { removed } => Ok(intents::removed(self, removed)),
 
             Command::Storage { change } => storage::apply(self, change),
+            Command::Trash { change } => crate::jobs::trash::apply(self, change),
             Command::Replication { pool, change } => pools::replicated::apply(self, *pool, change),
             Command::PoolCreate { pool, task, spec } => pools::create(self, *pool, *task, spec),
             Command::PoolObserved { pool, host, report } => {
@@ -254,7 +261,10 @@ impl Step<'_> {
                 spec,
             } => pools::luns::import(self, *pool, *volume, *task, *host, spec),
             Command::PoolLimit { pool, limits } => pools::limit(self, *pool, limits),
-            Command::PoolDelete { pool, task } => pools::delete(self, *pool, *task),
+            Command::PoolDelete { pool, task } => {
+                let (task, detach) = (*task, false);
+                removals::remove_pool(self, *pool, PendingRemoval { task, detach })
+            }
             Command::PoolRemoved { pool, host } => pools::removed(self, *pool, *host),
 
             Command::Sdn { change } => sdn::apply(self, change),

@@ -3,7 +3,10 @@
 use self::When::{Always, FromLeader, NoShutdown, NotAccounts};
 use crate::apply::{Command, replication};
 use crate::jobs::backups::restore::{attachments, boot_tests};
-use crate::jobs::{backups, cluster_update, imports, pool_evacuation, shutdown, survey, tasks};
+use crate::jobs::trash::purging;
+use crate::jobs::{
+    backups, cluster_update, imports, pool_evacuation, removals, shutdown, survey, tasks,
+};
 use crate::records::Feature;
 use crate::transitions::vms::snapshots::automatic;
 use crate::transitions::{Step, clock, memory_tier, pools, templates, unsteady, vms};
@@ -42,6 +45,8 @@ const STEPS: &[(When, FollowUp)] = &[
     (Always, |step, _| cluster_update::proceed(step)),
     (NoShutdown, |step, _| vms::apply::job::proceed(step)),
     (NoShutdown, |step, _| vms::apply::pending::proceed(step)),
+    (FromLeader, |step, _| purging::expire(step)),
+    (NotAccounts, |step, _| purging::proceed(step)),
     (NoShutdown, |step, _| automatic::proceed(step)),
     (NoShutdown, |step, _| vms::leaving::proceed(step)),
     (Always, |step, it| vms::order::proceed(step, now(step, it))),
@@ -49,6 +54,7 @@ const STEPS: &[(When, FollowUp)] = &[
     (Always, |step, _| backups::proceed(step)),
     (NoShutdown, |step, _| backups::backlog::proceed(step)),
     (NotAccounts, |step, _| pool_evacuation::proceed(step)),
+    (NotAccounts, |step, _| removals::proceed(step)),
     (NotAccounts, |step, _| tasks::proceed(step)),
     (Always, |step, _| pools::datastore::proceed(step)),
     (Always, |step, it| {

@@ -55,6 +55,7 @@ impl State {
         sites::ownership::cluster_recovered(&mut step);
         imports::abandon(&mut step);
         pool_evacuation::abandon(&mut step);
+        crate::jobs::removals::abandon(&mut step);
         moves::mark::cluster_recovered(&mut step, founder);
         intents::cluster_recovered(&mut step);
         vms::lost::doubt(&mut step, founder);
@@ -72,6 +73,7 @@ impl State {
         sites::runs::abandon(&mut step);
         vms::order::proceed(&mut step, None);
         vms::creation::keep_all(step.state);
+        crate::jobs::trash::purging::cluster_recovered(&mut step);
         tasks::proceed(&mut step);
         datastore::proceed(&mut step);
         history::record(&mut step, meta, None);

@@ -6,15 +6,18 @@
 
 pub mod command;
 mod costs;
+mod destruction;
 mod dispatch;
 mod follow_ups;
 pub mod founding;
 pub mod invariants;
 pub mod level;
 mod previews;
+mod purges;
 mod replication;
 mod scope;
 pub mod snapshot;
+mod trash;
 
 use api::ErrorCode;
 use api::events::Event;
@@ -68,6 +71,7 @@ impl State {
         }
         step.audit(meta, command, result);
         let mut changes = step.changes;
+        crate::transitions::trash::hide_changes(self, &mut changes);
         projects::label_changes(self, &mut changes);
         self.count_cluster_operation();
         judged.map(|outcome| Applied { outcome, changes })
@@ -91,6 +95,7 @@ impl Step<'_> {
             costs::guard(self, meta, command)?;
         }
         let outcome = scope::scoped(self, meta, command, |step| step.carry_out(command))?;
+        self.count_purges(purges::count(self.state, meta, command));
         follow_ups::run(self, command);
         if let Some(request) = request {
             self.remember(request, outcome);

@@ -13,6 +13,7 @@ use crate::jobs::pool_evacuation::{self, EvacuationChange};
 use crate::records::{Feature, Meta, Outcome, Refused, State, VmRecord};
 use crate::transitions::Step;
 use crate::transitions::moves::{self, MoveReport};
+use crate::transitions::trash::kept;
 use crate::transitions::vms::apply::{Preview, Request, plan};
 use crate::transitions::vms::snapshots::differences;
 
@@ -43,6 +44,11 @@ impl State {
         spec.drop_snapshots |= self.has(Feature::Flattening);
         let command = Command::VolumeMove { volume, task, spec };
         self.understood(meta, &command)?;
+        if let Some(vm) = self.deleted_user(volume).map(|it| it.id) {
+            // The daemon merges these snapshots by itself. If it could not, they are listed.
+            let revision = self.revision() + 1;
+            let _ = kept::assume_merged(&mut Step::begin(&mut self, revision, meta), vm);
+        }
         let revision = self.revision() + 1;
         self.apply(revision, meta, &command)?;
         let record = self.volume(volume);
@@ -125,9 +131,11 @@ impl State {
         let revision = self.revision() + 1;
         let mut step = Step::begin(&mut self, revision, meta);
         let mut preview = None;
-        scope::scoped(&mut step, meta, &command, |step| {
-            preview = Some(plan(step, request)?.preview);
-            Ok(Outcome::default())
+        kept::assuming_merges(&mut step, |step| {
+            scope::scoped(step, meta, &command, |step| {
+                preview = Some(plan(step, request)?.preview);
+                Ok(Outcome::default())
+            })
         })?;
         preview.ok_or_else(|| Refused::not_found("VM", request.vm))
     }

@@ -7,7 +7,7 @@ use crate::apply::Command;
 use crate::apply::command::Subject;
 use crate::jobs::backups::BackupChange;
 use crate::jobs::sites::{
-    SiteChange, change_replica, ownership, protection, rebuild, runs, sending, standby,
+    SiteChange, change_replica, ownership, parking, protection, rebuild, runs, sending, standby,
 };
 use crate::records::sites::SiteStorage;
 use crate::records::{Refused, State};
@@ -33,6 +33,14 @@ pub(crate) fn check(state: &State, command: &Command) -> Result<(), Refused> {
             check_storage(state, SiteStorage::Host(*host), "host")
         }
         Command::Backup { change } => check_backup_change(state, change),
+        Command::Trash { change } => match **change {
+            crate::jobs::trash::TrashChange::Delete { object, task, .. } => {
+                // No check reads the host.
+                let (backup, host) = (BackupId(object.id), api::ids::HostId(object.id));
+                check_backup_change(state, &BackupChange::Delete { backup, task, host })
+            }
+            _ => Ok(()),
+        },
         _ => Ok(()),
     }
 }
@@ -119,6 +127,7 @@ pub(crate) fn proceed(step: &mut Step<'_>, command: &Command) {
         return;
     }
     note_change(step, command);
+    parking::proceed(step);
     let mut now = None;
     if let Command::Site { change } = command {
         now = matches!(**change, SiteChange::Tick).then_some(step.at);

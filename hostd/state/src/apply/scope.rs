@@ -89,6 +89,7 @@ pub(crate) fn scoped(
     });
     // A host's report states a fact, which no quota can refuse.
     let is_request = meta.by.is_some() || meta.audit.is_some() || meta.project.is_some();
+    super::trash::check(step, command, is_request)?;
     let has_limits = limits != Quota::default() || meta.restrictions.no_host_resources;
     let is_checked = is_request && has_limits && !command.concerns_only_accounts();
     let before = is_checked.then(|| copy_without_logs(step.state));
@@ -105,7 +106,8 @@ pub(crate) fn scoped(
     };
     let checked = (meta.restrictions)
         .check_vms(&before, step.state, &step.changes)
-        .and_then(|()| projects::check_quota(&before, step.state, project));
+        .and_then(|()| projects::check_quota(&before, step.state, project))
+        .and_then(|()| projects::check_trash_allowance(&before, step.state, project));
     if checked.is_err() {
         swap_logs(step.state, &mut before);
         *step.state = before;

@@ -36,7 +36,7 @@ impl State {
         let schedules = self.backup_schedules();
         report.backup_schedules = schedules.map(|it| it.spec.name.clone()).collect();
         report.schedules = self.schedules().map(|it| it.spec.name.clone()).collect();
-        for vm in self.vms() {
+        for vm in self.live_vms() {
             let expiring = (vm.snapshots.taken.iter()).filter(|it| it.lifetime.expiry.is_some());
             let names = expiring.map(|it| format!("{}/{}", self.qualified_name(vm), it.name));
             report.expiring_snapshots.extend(names);
@@ -87,6 +87,8 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>, revision: u64) {
 
 /// Resumes expiry and clean-up. Idempotent.
 pub(crate) fn confirm(step: &mut Step<'_>) -> Outcome {
-    step.state.unconfirmed_restore = None;
+    if step.state.unconfirmed_restore.take().is_some() {
+        super::trash::purging::renew(step);
+    }
     Outcome::default()
 }

@@ -51,12 +51,14 @@ impl State {
     pub fn export_source(&self, subject: Subject) -> Result<Source, Refused> {
         let (host, volumes) = match subject {
             Subject::Vm(id) => {
-                let vm = self.vm(id).ok_or_else(|| Refused::not_found("VM", id))?;
+                let vm = self
+                    .live_vm(id)
+                    .ok_or_else(|| Refused::not_found("VM", id))?;
                 self.permits(Operation::Export, vm)?;
                 (vm.host, vm.disks.iter().map(|disk| disk.volume).collect())
             }
             Subject::Volume(id) => {
-                let volume = self.volume(id);
+                let volume = self.volume(id).filter(|_| !self.is_trashed(id.0));
                 let volume = volume.ok_or_else(|| Refused::not_found("volume", id))?;
                 (volume.host, vec![id])
             }

@@ -34,7 +34,7 @@ impl State {
     ) -> Vec<Risk> {
         let mut newest = BTreeMap::<VmId, &BackupRecord>::new();
         // A backup that is dated in the future must not hide that later ones are missing.
-        for backup in (self.backups()).filter(|it| it.created_at.0 <= now.0 + DAY_MS) {
+        for backup in (self.live_backups()).filter(|it| it.created_at.0 <= now.0 + DAY_MS) {
             if backup.is_intact() && self.site_of_target(backup.target).is_none() {
                 let known = newest.entry(backup.vm).or_insert(backup);
                 if known.created_at < backup.created_at {
@@ -161,5 +161,6 @@ fn is_unmanaged(snapshot: &SnapshotRecord) -> bool {
 
 /// The snapshots that users have taken and can delete.
 fn visible(vm: &VmRecord) -> impl Iterator<Item = &SnapshotRecord> {
-    (vm.snapshots.taken.iter()).filter(|it| !it.hidden && !it.temporary && !it.dropped)
+    (vm.snapshots.taken.iter())
+        .filter(|it| !it.hidden && !it.temporary && !it.dropped && !it.is_expiring_undo_point())
 }

@@ -151,6 +151,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             }
             Work::Import(entries) => imports::job::status(step.state, &task, entries),
             Work::Settling(objects) => settling::status(step.state, &task, objects),
+            Work::Purge(ids) => super::trash::purging::status(step.state, &task, ids),
             Work::Recovery => sites::runs::status(step.state, &task),
         };
         match status {

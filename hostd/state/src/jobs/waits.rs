@@ -127,6 +127,11 @@ impl State {
                     .or_else(|| stored(self.task(vm.snapshots.work.as_ref()?.task)?)),
                 None => self.volume_wait(self.volume(VolumeId(*id))?, task),
             }),
+            Work::Purge(objects) => objects.iter().find_map(|id| {
+                let volume = || Some(self.volume(VolumeId(*id))?.host);
+                let host = self.vm(VmId(*id)).map(|it| it.host).or_else(volume)?;
+                self.host_wait(host).filter(|_| self.is_purging(*id))
+            }),
             Work::Verification | Work::NewVm(_) | Work::ClusterUpdate => None,
         }
     }

@@ -153,6 +153,9 @@ pub struct Restrictions {
     /// The caller lacks the `cluster_admin` action.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_physical_networks: bool,
+    /// The caller lacks the `destroy` action. Set from level 8.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_destroy: bool,
     /// The caller's grant covers only this VM, so the command can reference only shared objects
     /// and those that the VM already uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -168,6 +171,12 @@ impl State {
     /// All grants, ordered by holder.
     pub fn grants(&self) -> impl Iterator<Item = &GrantRecord> {
         self.access.grants.values().flatten()
+    }
+
+    /// The grants other than those on VMs in the trash, which only let their holders restore them.
+    pub fn live_grants(&self) -> impl Iterator<Item = &GrantRecord> {
+        let is_trashed = |scope| matches!(scope, GrantScope::Vm(vm) if self.vms.is_trashed(vm.0));
+        self.grants().filter(move |it| !is_trashed(it.scope))
     }
 
     /// The owner of the token that holds the grant.

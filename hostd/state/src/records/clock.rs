@@ -20,7 +20,7 @@ pub(crate) struct Clock {
 
 impl State {
     /// A time that never goes back, and to which a jump of the date adds at most two minutes. It
-    /// advances only while the cluster runs and has a site, a schedule or a snapshot that expires.
+    /// advances only while the cluster runs and has a site, a schedule or something that expires.
     pub fn steady_time(&self) -> Millis {
         self.clock.unwrap_or_default().steady
     }

@@ -40,6 +40,7 @@ pub mod survey;
 pub mod table;
 pub(crate) mod tasks;
 pub mod templates;
+pub mod trash;
 pub mod ups;
 pub mod usage;
 pub mod users;

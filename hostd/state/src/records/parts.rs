@@ -57,6 +57,7 @@ impl State {
                     + self.sites.writes.0
                     + self.templates.writes.0
                     + self.intents.writes.0
+                    + self.trash.writes.0
             }
             Part::Keys => self.encryption.writes.0,
             Part::Space => self.space.writes.0,

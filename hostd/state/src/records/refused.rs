@@ -34,6 +34,9 @@ pub struct Refused {
     /// The name of the [`Reason`], if code inspects it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Box<str>>,
+    /// With [`Reason::TrashedSnapshots`], the VM that has those snapshots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trashed_vm: Option<api::ids::VmId>,
 }
 
 impl Refused {
@@ -44,6 +47,7 @@ impl Refused {
             message: message.into(),
             hint: hint.into(),
             reason: None,
+            trashed_vm: None,
         }
     }
 

@@ -31,7 +31,7 @@ use crate::records::usage::Usage;
 use crate::records::users::{ProviderRecord, TokenRecord, UserRecord};
 use crate::records::{
     HostRecord, ImageRecord, NetworkRecord, PoolRecord, Table, VmRecord, VolumeRecord, audit,
-    backups, encryption, imports, sites, space, survey, tasks, templates,
+    backups, encryption, imports, sites, space, survey, tasks, templates, trash,
 };
 
 /// More than any cluster counts: commands, or runs of one VM.
@@ -111,6 +111,8 @@ pub struct State {
     pub(crate) volumes: Table<VolumeRecord>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) intents: Counted<Intents>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) trash: Counted<trash::Tables>,
     pub(crate) networks: Table<NetworkRecord>,
     pub(crate) vms: Table<VmRecord>,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -179,7 +181,7 @@ impl State {
         self.vms.find(reference)
     }
 
-    /// All VMs.
+    /// All VMs, including those in the trash. See [`Self::live_vms`].
     pub fn vms(&self) -> impl DoubleEndedIterator<Item = &VmRecord> {
         self.vms.iter()
     }
@@ -211,7 +213,7 @@ impl State {
         self.volumes.find(reference)
     }
 
-    /// All volumes.
+    /// All volumes, including those in the trash.
     pub fn volumes(&self) -> impl DoubleEndedIterator<Item = &VolumeRecord> {
         self.volumes.iter()
     }
@@ -256,7 +258,7 @@ impl State {
         self.images.find(reference)
     }
 
-    /// All images.
+    /// All images, including those in the trash.
     pub fn images(&self) -> impl DoubleEndedIterator<Item = &ImageRecord> {
         self.images.iter()
     }

@@ -33,6 +33,8 @@ pub(crate) enum Work {
     Recovery,
     /// A task that has done its own work, and waits for these VMs and volumes.
     Settling(Vec<Uuid>),
+    /// The objects that a request purges from the trash.
+    Purge(BTreeSet<Uuid>),
 }
 
 /// A summary of a job's children, whose tasks may be forgotten before the job ends.

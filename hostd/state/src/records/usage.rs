@@ -118,6 +118,17 @@ fn count_out(hosts: &mut BTreeMap<HostId, Promised>, host: HostId, vm: &VmRecord
     }
 }
 
+impl State {
+    /// What a host's VMs outside the trash would have if all of them ran.
+    pub(crate) fn placed(&self, host: HostId) -> Promised {
+        let all = self.usage.placed.get(&host).map(|it| (host, *it));
+        let mut placed: BTreeMap<_, _> = all.into_iter().gather();
+        let trashed = self.trash_entries().filter_map(|(id, _)| self.vm(VmId(id)));
+        trashed.for_each(|vm| count_out(&mut placed, vm.host, vm));
+        placed.remove(&host).unwrap_or_default()
+    }
+}
+
 impl Usage {
     /// All of it, from the tables.
     pub(crate) fn of(state: &State) -> Self {

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::records::access::GrantScope;
 use crate::records::users::{TokenRecord, UserRecord};
-use crate::records::{Gather, State};
+use crate::records::{Feature, Gather, State};
 
 const _: () = assert!(Action::ALL.len() <= u64::BITS as usize);
 
@@ -143,9 +143,14 @@ impl Rights {
     }
 
     /// Whether the holder has every action that `other` has, on every resource.
-    pub fn covers(&self, other: &Self) -> bool {
+    pub fn covers(&self, state: &State, other: &Self) -> bool {
+        let mut own = self.clone();
+        if !state.has(Feature::Trash) {
+            // Older hosts decide without this action.
+            own.cluster = own.cluster | Actions::from_iter([Action::Destroy]);
+        }
         // An intersection drops redundant scopes, so both sides have the same form.
-        other.intersection(self) == other.intersection(other)
+        other.intersection(&own) == other.intersection(other)
     }
 
     /// Whether the holder may perform the action on the resource.
@@ -171,11 +176,13 @@ impl Rights {
         }
     }
 
-    /// The highest built-in role that the holder's cluster-wide actions cover.
+    /// The highest built-in role that the holder's cluster-wide actions cover. An administrator
+    /// without `destroy` is still an administrator.
     pub fn cluster_role(&self) -> Role {
+        let held = self.cluster | Actions::from_iter([Action::Destroy]);
         let covers = |role: &Role| {
             let needed = Actions::of_role(*role);
-            self.cluster & needed == needed
+            held & needed == needed
         };
         let mut roles = [Role::Admin, Role::Operator, Role::Viewer].into_iter();
         roles.find(covers).unwrap_or(Role::None)

@@ -29,7 +29,10 @@ impl State {
                 is_idle(self, volume)
                     && self
                         .vm(plan.vm)
-                        .is_none_or(|it| !it.snapshots.include(volume.id))
+                        .is_none_or(|it| match plan.uses_trash {
+                            true => !it.has_ordinary_snapshot_of(volume.id),
+                            false => !it.snapshots.include(volume.id),
+                        })
                     && users.all(|vm| *vm == plan.vm)
                     && self.volumes.project(volume.id.0) == project
             };

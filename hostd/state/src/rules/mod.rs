@@ -34,5 +34,7 @@ pub(crate) mod sites;
 pub mod space;
 pub(crate) mod survey;
 pub(crate) mod target_servers;
+pub mod trash_space;
+mod trashed;
 pub mod vms;
 pub(crate) mod volumes;

@@ -111,6 +111,10 @@ fn nowhere(refusals: &[(&HostRecord, Refused)]) -> Refused {
     if refusals.iter().all(|(_, refusal)| refusal == first) {
         return first.clone();
     }
+    // The daemon removes this obstacle, and repeats the request.
+    if let Some((_, refusal)) = refusals.iter().find(|it| it.1.trashed_vm.is_some()) {
+        return refusal.clone();
+    }
     let told = refusals.iter().take(REASONS_MAX);
     let told = told.map(|(host, refusal)| format!("`{}`: {}", host.name, refusal.message));
     let mut told = told.collect::<Vec<_>>().join("; ");
@@ -193,8 +197,7 @@ pub(crate) fn to_spare(state: &State, host: &HostRecord) -> i128 {
 
 /// The same for RAM, and for RAM plus the tier.
 pub(crate) fn spare(state: &State, host: &HostRecord) -> [i128; 2] {
-    let placed = state.usage.placed.get(&host.id);
-    let placed = placed.copied().unwrap_or_default().charge();
+    let placed = state.placed(host.id).charge();
     let ram = i128::from(host.inventory.memory.0) - i128::from(state.replication_memory(host.id).0);
     let total = ram + i128::from(host.tier_size().0);
     [

@@ -50,7 +50,7 @@ impl ActionSchedule {
         now: Millis,
     ) -> bool {
         rights.allows(state, Action::ClusterAdmin, Resource::Cluster)
-            || (user == self.owner.user && rights.covers(&self.owner.rights(state, now)))
+            || (user == self.owner.user && rights.covers(state, &self.owner.rights(state, now)))
     }
 
     /// Whether the caller may view the schedule.
@@ -77,7 +77,9 @@ fn resource(vm: &VmRecord) -> Resource {
 
 impl State {
     pub(crate) fn is_schedulable(&self, vm: &VmRecord) -> bool {
-        vm.phase != VmPhase::Deleting && self.permits(Operation::Run, &vm.id).is_ok()
+        vm.phase != VmPhase::Deleting
+            && !self.vms.is_trashed(vm.id.0)
+            && self.permits(Operation::Run, &vm.id).is_ok()
     }
 
     /// Like [`Self::selects`], but `projects` and `all` leave out the temporary VMs of tests.

@@ -103,7 +103,8 @@ pub(crate) fn limit_condition(state: &State, vm: &VmRecord) -> Option<Condition>
 
 /// The site whose rules select a VM that is not replicated yet.
 pub(crate) fn due_site<'s>(state: &'s State, vm: &VmRecord) -> Option<&'s SiteRecord> {
-    if state.replica(vm.id).is_some() || vm.phase == VmPhase::Deleting {
+    let is_deleted = vm.phase == VmPhase::Deleting || state.vms.is_trashed(vm.id.0);
+    if state.replica(vm.id).is_some() || is_deleted {
         return None;
     }
     let site =

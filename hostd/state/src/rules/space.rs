@@ -227,12 +227,13 @@ impl State {
         if let Some(available) = space.available_bytes.filter(|it| need.reserved_bytes > *it) {
             return Err(Refused::exhausted(
                 format!(
-                    "{} has {} available, but {} is required ({} of its {} is provisioned)",
+                    "{} has {} available, but {} is required ({} of its {} is provisioned){}",
                     self.describe(storage),
                     Bytes(available),
                     Bytes(need.reserved_bytes),
                     Bytes(self.provisioned_bytes(storage)),
                     Bytes(space.total_bytes),
+                    self.trash_note(storage),
                 ),
                 "use other storage, move or delete volumes, or raise the overcommit limit",
             ));
@@ -240,10 +241,11 @@ impl State {
         if need.data_bytes > space.writable_bytes {
             return Err(Refused::exhausted(
                 format!(
-                    "{} has {} free, but {} of data is to be written",
+                    "{} has {} free, but {} of data is to be written{}",
                     self.describe(storage),
                     Bytes(space.writable_bytes),
                     Bytes(need.data_bytes),
+                    self.trash_note(storage),
                 ),
                 "use other storage, or move or delete volumes, snapshots or images",
             ));

@@ -1,5 +1,7 @@
 //! Updates backup records when a VM, volume or network that they refer to changes.
 
+use std::collections::BTreeSet;
+
 use api::backups::BACKUPS_MAX;
 use api::ids::{BackupId, NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
@@ -8,8 +10,8 @@ use api::projects::ObjectKind;
 use crate::records::access::ObjectId;
 use crate::records::backups::{BackupRecord, Contents, DAMAGED, Remembered};
 use crate::records::volumes::on_demand::{OnDemand, Origin};
-use crate::records::{Feature, State};
-use crate::transitions::{Step, networks};
+use crate::records::{Feature, Gather, State, VmRecord};
+use crate::transitions::{Step, clock, networks};
 
 /// Beyond this number, the oldest entries are removed.
 const ENTRIES_MAX: usize = 2 * BACKUPS_MAX;
@@ -28,6 +30,39 @@ pub(crate) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut Ba
         backup.revision = step.revision;
         step.state.backups.catalog.put(backup);
     }
+}
+
+/// Exempts a backup from retention for as long as the trash would keep it, and at least `min_ms`.
+pub(crate) fn spare(step: &mut Step<'_>, id: BackupId, min_ms: u64) {
+    let trash_ms = u64::from(step.state.trash_settings().retention_hours) * 3_600_000;
+    let until = Some(clock::deadline(step, trash_ms.max(min_ms)).steady);
+    change(step, id, |it| it.spared_until = it.spared_until.max(until));
+}
+
+/// Records a VM that is being removed, if it has backups, and forgets those that have none left.
+pub(crate) fn remember_vm(state: &mut State, vm: &VmRecord) {
+    if !state.has(Feature::FormerIds) {
+        return;
+    }
+    let is_restorable =
+        |it: &&BackupRecord| it.stored.is_some() && state.site_of_target(it.target).is_none();
+    let backed_up: BTreeSet<VmId> =
+        (state.backups().filter(is_restorable).map(|it| it.vm)).gather();
+    if !backed_up.contains(&vm.id) {
+        return;
+    }
+    let dependents = state.vms().filter(|it| it.start_after.contains(&vm.id));
+    let mut dependents = Vec::from_iter(dependents.map(|it| it.id));
+    let purged = state.trash.purging.get(&vm.id.0).map(|it| &it.entry);
+    if let Some(links) = (purged.or(state.trash_entry(vm.id.0))).and_then(|it| it.links.as_ref()) {
+        dependents.extend(&links.followers);
+    }
+    let all = &mut state.backups.former_vms;
+    all.retain(|id, _| backed_up.contains(id));
+    // A failed restore finds the entry of the VM that it was to bring back.
+    let former = all.entry(vm.id).or_default();
+    former.generation = former.generation.max(vm.generation);
+    former.dependents.extend(dependents);
 }
 
 /// Lets the backups that know a network as `name` find it after a rename. Their contents stay as
@@ -65,7 +100,7 @@ pub(crate) fn requeue(step: &mut Step<'_>, vm: VmId) {
 
 /// The last backup of a deleted VM ages from the deletion, or an age limit could remove it at once.
 pub(crate) fn vm_removed(step: &mut Step<'_>, vm: VmId) {
-    let own = (step.state.backups()).filter(|it| it.vm == vm && it.is_intact());
+    let own = (step.state.live_backups()).filter(|it| it.vm == vm && it.is_intact());
     let newest = own
         .max_by_key(|it| it.order())
         .filter(|it| it.schedule.is_some());

@@ -21,6 +21,7 @@ fn is_needed(state: &State) -> bool {
         || state.backup_schedules().next().is_some()
         || !state.schedules.is_empty()
         || !state.usage.expiring.is_empty()
+        || !state.trash.entries.is_empty()
         || super::vms::windows::needs_clock(state)
 }
 

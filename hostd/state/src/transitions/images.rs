@@ -445,8 +445,21 @@ pub(crate) fn delete(step: &mut Step<'_>, id: ImageId, task: TaskId) -> Result<O
 
 /// Refuses while a VM or volume needs the image.
 pub(crate) fn check_unused(state: &State, image: &ImageRecord) -> Result<(), Refused> {
+    check_unused_by(state, image, &|it| !state.is_trashed(it))?;
+    check_unused_by(state, image, &|it| state.is_trashed(it)).map_err(|refused| Refused {
+        hint: "purge that first, or move the image to the trash".to_owned(),
+        ..refused
+    })
+}
+
+/// The same, if only the users that `counts` accepts matter.
+pub(crate) fn check_unused_by(
+    state: &State,
+    image: &ImageRecord,
+    counts: &dyn Fn(uuid::Uuid) -> bool,
+) -> Result<(), Refused> {
     let (id, name) = (image.id, &image.name);
-    let user = state.usage.images.get(&id).and_then(|vms| vms.first());
+    let user = (state.usage.images.get(&id)).and_then(|vms| vms.iter().find(|it| counts(it.0)));
     if let Some(vm) = user.and_then(|vm| state.vm(*vm)) {
         return Err(Refused::in_use(
             format!(
@@ -456,9 +469,10 @@ pub(crate) fn check_unused(state: &State, image: &ImageRecord) -> Result<(), Ref
             "remove the image from the VM's configuration, or delete the VM",
         ));
     }
-    state.not_in_template(image)?;
+    state.not_in_template(image, counts)?;
+    let volumes = || state.volumes().filter(|it| counts(it.id.0));
     let filling = |v: &&VolumeRecord| v.phase == VolumePhase::Creating && v.from_image == Some(id);
-    if let Some(volume) = state.volumes().find(filling) {
+    if let Some(volume) = volumes().find(filling) {
         return Err(Refused::in_use(
             format!(
                 "{} is being created from image `{name}`",
@@ -468,7 +482,7 @@ pub(crate) fn check_unused(state: &State, image: &ImageRecord) -> Result<(), Ref
         ));
     }
     let linked = |v: &&VolumeRecord| v.linked_to() == Some(id) && v.pool.is_none();
-    if let Some(volume) = state.volumes().find(linked) {
+    if let Some(volume) = volumes().find(linked) {
         return Err(Refused::in_use(
             format!(
                 "{} is a linked clone of image `{name}`",

@@ -34,6 +34,8 @@ pub mod tasks;
 pub mod templates;
 pub mod tokens;
 pub mod totp;
+pub(crate) mod trash;
+mod trash_losses;
 pub mod unsteady;
 pub mod users;
 pub mod vms;

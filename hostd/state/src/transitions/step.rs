@@ -87,6 +87,7 @@ impl Step<'_> {
 
     /// Like [`Self::put_vm`], but also accepts a new `files_location`.
     pub(crate) fn put_relocated_vm(&mut self, mut vm: VmRecord) {
+        super::trash::kept::take_volumes(self, &vm);
         vm.revision = self.revision;
         vm.inherited_guarantee = self.state.inherited_guarantee(&vm);
         let old = self.state.vms.share(vm.id.0);
@@ -153,6 +154,7 @@ impl Step<'_> {
         self.state.access.forget_scope(id.0);
         self.state.intents.forget(id.0);
         self.forget_key_of(KeyOwner::Vm(id));
+        super::backups::remember_vm(self.state, &old);
         vms::order::vm_left(self, id);
         super::backups::vm_removed(self, id);
         volumes::on_demand::owner_removed(self, &old);
@@ -329,6 +331,19 @@ impl Step<'_> {
             return Err(Refused::exists(noun, name));
         }
         Ok(())
+    }
+
+    /// Refuses a caller who lacks the action `destroy`. `what` names the loss, as in
+    /// "purging volume `data`".
+    pub(crate) fn may_destroy(&self, what: impl std::fmt::Display) -> Result<(), Refused> {
+        match self.restrictions.no_destroy {
+            false => Ok(()),
+            true => Err(Refused::new(
+                api::ErrorCode::Forbidden,
+                format!("{what} cannot be undone, and requires the `destroy` action"),
+                "ask an administrator",
+            )),
+        }
     }
 
     /// The host is known.

@@ -63,7 +63,7 @@ impl State {
     }
 
     fn token_covers(&self, acting: &TokenRecord, target: &TokenRecord) -> bool {
-        Rights::of_token(self, acting).covers(&Rights::of_token(self, target))
+        Rights::of_token(self, acting).covers(self, &Rights::of_token(self, target))
     }
 
     /// Keeps restricted tokens from using up their owner's allowance.

@@ -3,13 +3,17 @@
 mod backlog;
 mod clock;
 mod complete;
+mod displacement;
 mod evacuation;
+mod former_ids;
 mod instant;
 mod lifetime;
 mod power_failure;
 mod readers;
 mod restores;
 mod scope;
+mod trashed;
+mod undo;
 mod zones;
 
 use api::backup_schedules::{BackupRetention, BackupScheduleSpec, BackupTiming};

@@ -23,6 +23,7 @@ fn label(activity: Activity) -> &'static str {
         Activity::Suspending => "suspending",
         Activity::Suspended => "suspended",
         Activity::Deleting => "being deleted",
+        Activity::Trashed => "in the trash",
         Activity::ShuttingDown => "stopping, except for a reboot",
         Activity::PoweringOff => "powering off",
         Activity::Reconfiguration => "reconfiguration",

@@ -408,6 +408,9 @@ fn a_retry_deletes_what_a_guest_wrote_only_with_consent() {
     let vm = entry(&world).vm.unwrap();
     copy(&mut world, CopyReport::Halted(fault(SOURCE_CHANGED)));
     assert!(world.refused(retry(false)).starts_with("consent_required"));
+    for request in [retry(true), rollback(true)] {
+        crate::destroy::assert_needs_destroy(&mut world, request);
+    }
     assert_eq!(world.vm(vm).phase, VmPhase::Running);
 
     world.ok(retry(true));

@@ -20,7 +20,7 @@ use crate::common::{self, World};
 fn views(state: &State) -> BTreeMap<(Noun, Uuid), String> {
     let mut all = BTreeMap::new();
     let mut put = |noun, id, view: String| all.insert((noun, id), view);
-    for r in state.vms() {
+    for r in state.live_vms() {
         // What may be done also depends on what else there is; it is asked for, not announced. Nor is what its host's processor leaves open,
         // but with the host.
         let mut view = state.vm_view(r);
@@ -30,7 +30,7 @@ fn views(state: &State) -> BTreeMap<(Noun, Uuid), String> {
         (view.unprotected, view.storage) = (None, Default::default());
         put(Noun::Vm, r.id.0, format!("{view:?}"));
     }
-    for r in state.volumes() {
+    for r in state.live_volumes() {
         put(Noun::Volume, r.id.0, format!("{:?}", state.volume_view(r)));
     }
     for r in state.networks() {
@@ -43,7 +43,7 @@ fn views(state: &State) -> BTreeMap<(Noun, Uuid), String> {
     for r in state.pools() {
         put(Noun::Pool, r.id.0, format!("{:?}", state.pool_view(r)));
     }
-    for r in state.images() {
+    for r in state.live_images() {
         put(Noun::Image, r.id.0, format!("{:?}", state.image_view(r)));
     }
     for r in state.hosts() {
@@ -229,6 +229,8 @@ fn the_sequences_reach_every_phase() {
         "vm Failed",
         "vm Deleting",
         "vm reboots",
+        "vm in the trash",
+        "vm being purged",
         "vm was up before",
         "vm on another host",
         "vm with a snapshot",
@@ -281,6 +283,13 @@ fn the_sequences_reach_every_phase() {
             }
             for vm in state.vms() {
                 *reached.entry(format!("vm {:?}", vm.phase)).or_default() += 1;
+                if state.is_trashed(vm.id.0) {
+                    let key = match state.trash_entry(vm.id.0) {
+                        Some(_) => "vm in the trash",
+                        None => "vm being purged",
+                    };
+                    *reached.entry(key.into()).or_default() += 1;
+                }
                 if vm.restart_after_stop {
                     *reached.entry("vm reboots".into()).or_default() += 1;
                 }

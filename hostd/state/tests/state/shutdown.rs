@@ -23,7 +23,7 @@ use crate::common::*;
 const BATCH: VmId = VmId(Uuid::from_u128(70));
 const HOSTS: [HostId; 3] = [HOST, BETA, GAMMA];
 const VMS: [VmId; 3] = [BATCH, WEB, DB];
-const PLAIN: ShutdownRequest = ShutdownRequest {
+pub(crate) const PLAIN: ShutdownRequest = ShutdownRequest {
     guest_timeout_seconds: None,
     skip_unreachable: false,
     leave_stopped: false,
@@ -61,7 +61,7 @@ fn cluster() -> World {
     world
 }
 
-fn begin(request: ShutdownRequest) -> Command {
+pub(crate) fn begin(request: ShutdownRequest) -> Command {
     let change = ShutdownChange::Begin { request };
     Command::Shutdown { change }
 }

@@ -42,6 +42,7 @@ fn exchange(world: &mut World) {
             keep_points: 24,
             is_up,
             is_sending: false,
+            is_rewound: false,
             point: Some(PointStatus {
                 snapshot: format!("{revision:062x}{byte:02x}"),
                 taken_at: world.at,

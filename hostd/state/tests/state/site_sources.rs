@@ -1,5 +1,7 @@
 //! The source of a replicated VM: sending, the start hold, the handover and the reversal.
 
+mod trashed;
+
 use api::ids::{ProjectId, SiteId, TaskId};
 use api::names::Ref;
 use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};

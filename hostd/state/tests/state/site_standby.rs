@@ -1,6 +1,7 @@
 //! The receiving site: recovery points, their retention, and standby VMs.
 
 mod growth;
+mod kept;
 mod lost_repository;
 mod older_site;
 
@@ -174,6 +175,7 @@ fn offer(world: &mut World, keys: &[VmId], number: u64) {
         keep_points: 1,
         is_up: true,
         is_sending: false,
+        is_rewound: false,
         point: Some(PointStatus {
             snapshot: format!("{number:064x}"),
             taken_at: Millis(number),

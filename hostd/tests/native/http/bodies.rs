@@ -174,6 +174,12 @@ pub fn good_bodies() -> BTreeMap<&'static str, serde_json::Value> {
             json!({"name": "w", "memory": 64, "vcpus": 1, "boot": {"kernel": {"kernel": "k"}}}),
         ),
         ("dry_run", json!({"requests": []})),
+        ("trash_restore", json!({})),
+        (
+            "trash_empty",
+            json!({"entries": ["01900000-0000-7000-8000-000000000001"]}),
+        ),
+        ("trash_settings_update", json!({"retention_hours": 168})),
         ("host_approve", json!({"code": "a"})),
         ("image_update", json!({})),
         ("network_update", json!({})),

@@ -280,9 +280,20 @@ async fn an_image_comes_to_the_host_of_the_vm_that_needs_it() {
 
     let killed = admin.vm_kill("web").await.unwrap();
     admin.task_wait(killed.task, WITHIN).await.unwrap();
-    let gone = admin.vm_delete("web").await.unwrap();
+    let gone = admin
+        .call(&api::endpoints::vm_delete, &[&"web"], &[("purge", 1)], &())
+        .await
+        .unwrap();
     admin.task_wait(gone.task, WITHIN).await.unwrap();
-    let gone = admin.image_delete("kernel").await.unwrap();
+    let gone = admin
+        .call(
+            &api::endpoints::image_delete,
+            &[&"kernel"],
+            &[("purge", 1)],
+            &(),
+        )
+        .await
+        .unwrap();
     admin.task_wait(gone.task, WITHIN).await.unwrap();
     for lab in [&here, &there] {
         let left = std::fs::read_dir(lab.dir.path().join("data/images")).unwrap();

@@ -394,7 +394,15 @@ async fn a_machine_that_has_something_of_its_own_joins_nobody() {
     );
     let within = Duration::from_secs(20);
     here.task_wait(volume.task, within).await.unwrap();
-    let gone = here.volume_delete("precious").await.unwrap();
+    let gone = here
+        .call(
+            &api::endpoints::volume_delete,
+            &[&"precious"],
+            &[("purge", 1)],
+            &(),
+        )
+        .await
+        .unwrap();
     here.task_wait(gone.task, within).await.unwrap();
     here.system_join(&wish).await.unwrap();
     status(&machine, |status| status.phase == JoinPhase::Pending).await;

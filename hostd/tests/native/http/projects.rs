@@ -10,6 +10,7 @@ mod settings;
 mod sites;
 mod tasks;
 mod timeline;
+mod trash;
 
 use std::collections::BTreeMap;
 

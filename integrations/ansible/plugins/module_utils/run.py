@@ -11,6 +11,7 @@ from .api import Api, ApiError, Json, path
 
 STATE = {"choices": ["present", "absent"], "default": "present"}
 ACCEPT_RISK = {"type": "bool", "default": False}
+PURGE = {"type": "bool", "default": False}
 CONNECTION = {
     "address": {"required": True, "fallback": (env_fallback, ["LQX_ADDRESS"])},
     "token": {"required": True, "no_log": True, "fallback": (env_fallback, ["LQX_TOKEN"])},
@@ -43,14 +44,25 @@ class Run:
         self.api.wait(reply.get("task"))
         return reply
 
-    def delete(self, kind: str, found: Json, query: str = "") -> None:
+    def delete(self, kind: str, found: Json, **flags: bool) -> None:
         """Deletes an object, or waits for the deletion that an interrupted run has begun."""
         if found["phase"] != "deleting":
-            self.change("DELETE", path(kind, found["id"]) + query)
+            query = "&".join(f"{name}=1" for name, is_set in flags.items() if is_set)
+            self.change("DELETE", path(kind, found["id"]) + (query and f"?{query}"))
             return
         self.changed = True
         if not self.check_mode:
             self.api.wait_until_deleted(kind, found["id"])
+
+    def discard(self, kind: str, found: Json) -> None:
+        """Deletes an object of a failed creation, and skips the trash if the caller may."""
+        try:
+            self.delete(kind, found, purge=True)
+        except ApiError as error:
+            # A host of 0.6.0 does not know the parameter.
+            if error.code not in ("forbidden", "bad_request"):
+                raise
+            self.delete(kind, found)
 
     def differs(self, name: str, before: Any, after: Any) -> bool:
         """Whether an option is given and asks for a change, which the diff then shows."""

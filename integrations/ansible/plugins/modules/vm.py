@@ -7,7 +7,7 @@ import contextlib
 
 from ..module_utils.api import ApiError, Json, path
 from ..module_utils.power import set_power
-from ..module_utils.run import ACCEPT_RISK, STATE, Run, given, run
+from ..module_utils.run import ACCEPT_RISK, PURGE, STATE, Run, given, run
 from ..module_utils.sizes import mib
 from ..module_utils.vm_apply import apply, configure, desired_volumes, settings
 from ..module_utils.volumes import (
@@ -33,7 +33,7 @@ options:
     type: str
     required: true
   state:
-    description: V(absent) shuts the VM down and deletes it with its snapshots.
+    description: V(absent) shuts the VM down and moves it to the trash with its snapshots.
     type: str
     choices: [present, absent]
     default: present
@@ -50,6 +50,13 @@ options:
         has it.
     type: bool
     default: false
+  purge:
+    description:
+      - With O(state=absent), delete permanently instead of moving to the trash.
+      - This requires the C(destroy) action, and does not affect what is already in the trash.
+    type: bool
+    default: false
+    version_added: 0.7.0
   allow_restart:
     description:
       - Shut a running VM down and start it again if a change needs that.
@@ -276,6 +283,7 @@ OPTIONS = {
     "state": STATE,
     "deletion_protection": {"type": "bool"},
     "delete_volumes": {"type": "bool", "default": False},
+    "purge": PURGE,
     "allow_restart": {"type": "bool", "default": False},
     "shutdown_timeout": {"type": "int"},
     "accept_risk": ACCEPT_RISK,
@@ -380,8 +388,8 @@ def create(task: Run) -> None:
         if error.code != "timeout":
             with contextlib.suppress(ApiError):
                 if volume := boot_volume(task, vm)[1]:
-                    task.delete("volumes", volume)
-                task.delete("vms", vm)
+                    task.discard("volumes", volume)
+                task.discard("vms", vm)
         raise
 
 
@@ -446,7 +454,7 @@ def delete(task: Run, vm: Json) -> None:
     if vm.get("deletion_protection"):
         message = f"VM {vm['name']} and its volumes are protected from deletion"
         raise ApiError("in_use", message, "set `deletion_protection: false` in an earlier task")
-    with_volumes = task.params["delete_volumes"]
+    with_volumes, purge = task.params["delete_volumes"], task.params["purge"]
     disks = vm["disks"] if with_volumes else []
     writable = [disk["volume"] for disk in disks if not disk["read_only"]]
     read_only = [disk["volume"] for disk in disks if disk["read_only"]]
@@ -460,10 +468,10 @@ def delete(task: Run, vm: Json) -> None:
     if own and not task.check_mode:
         kept = [{"volume": disk["volume"]} for disk in disks if disk["volume"] not in own]
         apply(task, vm, {"disks": kept, "delete_detached_volumes": True})
-    task.delete("vms", vm, "?volumes=1" if with_volumes else "")
+    task.delete("vms", vm, volumes=with_volumes, purge=purge)
     for volume_id in [] if task.check_mode else writable + own:
         if volume := task.api.find("volumes", volume_id):
-            task.delete("volumes", volume)
+            task.delete("volumes", volume, purge=purge)
 
 
 def work(task: Run) -> Json:

@@ -22,7 +22,7 @@ options:
     type: str
     required: true
   state:
-    description: V(reverted) discards the VM's present state, and always reports a change.
+    description: V(reverted) replaces the VM's present state, and always reports a change.
     type: str
     choices: [present, absent, reverted]
     default: present
@@ -44,6 +44,12 @@ options:
     version_added: 0.7.0
   discard_memory:
     description: Let V(reverted) ignore the snapshot's memory, so that the guest boots.
+    type: bool
+    version_added: 0.7.0
+  undo:
+    description:
+      - Whether V(reverted) keeps the present state as an undo point, as it does by default.
+      - V(false) needs the C(destroy) action.
     type: bool
     version_added: 0.7.0
   accept_risk:
@@ -68,6 +74,7 @@ OPTIONS = {
     "description": {},
     "memory": {"type": "bool", "default": False},
     "quiesce": {"type": "bool"},
+    "undo": {"type": "bool"},
     "hardware": {"type": "bool"},
     "discard_memory": {"type": "bool"},
     "accept_risk": ACCEPT_RISK,
@@ -91,7 +98,9 @@ def work(task: Run) -> Json:
             task.change("DELETE", path(*parts))
         else:
             request = given(
-                hardware=options["hardware"], discard_memory=options["discard_memory"] or None
+                hardware=options["hardware"],
+                discard_memory=options["discard_memory"] or None,
+                undo=options["undo"],
             )
             task.change("POST", path(*parts, "restore"), request)
     elif snapshot and task.differs(

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from ..module_utils.api import ApiError, Json, path
-from ..module_utils.run import ACCEPT_RISK, STATE, Run, run
+from ..module_utils.run import ACCEPT_RISK, PURGE, STATE, Run, run
 from ..module_utils.sizes import mib
 from ..module_utils.volumes import check_place, create_volume, move_volume, usable_pools
 
@@ -20,10 +20,17 @@ options:
     type: str
     required: true
   state:
-    description: V(absent) deletes the volume's data, and fails while a VM has the volume.
+    description: V(absent) moves the volume to the trash, and fails while a VM has the volume.
     type: str
     choices: [present, absent]
     default: present
+  purge:
+    description:
+      - With O(state=absent), delete permanently instead of moving to the trash.
+      - This requires the C(destroy) action, and does not affect what is already in the trash.
+    type: bool
+    default: false
+    version_added: 0.7.0
   size:
     description: A size such as V(20G). A volume can only grow. Defaults to the image's size.
     type: str
@@ -64,6 +71,7 @@ volume: {description: The volume as the API reports it., returned: success, type
 OPTIONS = {
     "name": {"required": True},
     "state": STATE,
+    "purge": PURGE,
     "size": {},
     "pool": {},
     "local": {"type": "bool"},
@@ -90,7 +98,7 @@ def work(task: Run) -> Json:
         if volume is None:
             create_volume(task, name, size, options["host"])
         else:
-            task.delete("volumes", volume)
+            task.delete("volumes", volume, purge=options["purge"])
     elif volume is not None:
         if volume["phase"] == "failed":
             raise ApiError("not_ready", f"volume {name} has failed", "delete it and run again")

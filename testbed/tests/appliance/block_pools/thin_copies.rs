@@ -52,7 +52,7 @@ async fn nfs_queues(lab: &mut Lab, host: &Host) -> Result<()> {
     ensure!(statistics.matches("xprt:").count() == 4, "{statistics}");
     let slots = agent.read("/sys/module/nfs/parameters/max_session_slots")?;
     ensure!(slots.trim() == "256", "{slots} slots");
-    host.ok("volume delete file").map(drop)
+    host.ok("volume delete file --purge").map(drop)
 }
 
 async fn iscsi_queues(lab: &mut Lab, host: &Host, server: &BlockServer) -> Result<()> {
@@ -70,7 +70,7 @@ async fn iscsi_queues(lab: &mut Lab, host: &Host, server: &BlockServer) -> Resul
     ))?;
     let depths: (u32, u32) = (session.trim().parse()?, lun.trim().parse()?);
     ensure!(matches!(depths, (480.., 128)), "{depths:?}");
-    host.ok("volume delete lun")?;
+    host.ok("volume delete lun --purge")?;
     // The pool's probes would count as traffic of the next step.
     host.ok("pool delete san").map(drop)
 }
@@ -99,7 +99,7 @@ async fn copies(lab: &mut Lab, host: &Host, pool: &str, server: &BlockServer) ->
         "vm create copy --template {pool} --local --cloud-init=no"
     ))?;
     let deployed = host.api.vm_get("copy").await?.disks[0].volume;
-    host.ok("vm delete copy")?;
+    host.ok("vm delete copy --purge")?;
     host.ok(&format!("vm disk add web {deployed}"))?;
     let mut guest = host.start_vm().await?;
     let [_, found] = guest.start_journal(0, secs(1)).await?;

@@ -80,7 +80,7 @@ pub async fn import(fixture: &mut Fixture<'_>) -> Result<()> {
     ))?;
     // An OVA has no kernel for direct boot.
     let volume = copy.volume(&fixture.api).await?;
-    fixture.ok(&format!("vm delete {name}"))?;
+    fixture.ok(&format!("vm delete {name} --purge"))?;
     create_vm(fixture, &name, volume.name.as_str()).await?;
     copy.start(&fixture.api).await?;
     let found = count(&fixture.pool, &copy.marker)?;

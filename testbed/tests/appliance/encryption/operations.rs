@@ -42,7 +42,7 @@ pub async fn snapshot(fixture: &mut Fixture<'_>) -> Result<()> {
     later.mark(fixture).await?;
     fixture.search_for_secrets()?;
 
-    fixture.ok(&format!("vm snapshot revert {name} saved"))?;
+    fixture.ok(&format!("vm snapshot revert {name} saved --no-undo"))?;
     phase(&api, id, VmPhase::Running, SLOW).await?;
     guest.check(&api).await.context("after the revert")?;
     guest.mark(fixture).await?;

@@ -96,6 +96,17 @@ impl Workspace {
         Ok(workspace)
     }
 
+    /// Replaces the configuration's resources.
+    pub fn configure(&self, resources: &str) -> Result<()> {
+        let (header, _) = CONFIGURATION
+            .split_once("resource ")
+            .context("no resource")?;
+        Ok(fs::write(
+            self.folder.join("main.tf"),
+            [header, resources].concat(),
+        )?)
+    }
+
     /// Runs a command for a VM with these comma-separated disks, and prints its output.
     pub async fn run(&self, arguments: [&str; 2], disks: &str) -> Result<()> {
         let mut command = Command::new(&self.program);

@@ -264,7 +264,7 @@ fn lvm_fills_up_and_loses_power() -> Result<()> {
             "volume create ballast --size {mib}M --from-image ballast --pool thin"
         ))?;
         writer
-            .survives_pause(|| host.ok("volume delete ballast").map(drop))
+            .survives_pause(|| host.ok("volume delete ballast --purge").map(drop))
             .await?;
         writer.survives_power_loss(lab, Some("thin")).await
     })

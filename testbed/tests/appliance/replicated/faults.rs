@@ -84,7 +84,7 @@ pub async fn fills_up(fixture: &mut Fixture<'_>) -> Result<()> {
     .await?;
     let free = || {
         fixture.say("deleting the ballast");
-        host.ok("volume delete ballast").map(drop)
+        host.ok("volume delete ballast --purge").map(drop)
     };
     writer.survives_pause(free).await?;
     fixture.say("the guest paused, and resumed with every write");

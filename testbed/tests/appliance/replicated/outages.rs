@@ -142,7 +142,7 @@ pub async fn host_loss_while_full(fixture: &mut Fixture<'_>) -> Result<()> {
     fixture.all_is_healthy().await?;
     journal.resume(&mut Verifier::open(&api, VM).await?).await?;
     fixture.journal = Some(journal);
-    fixture.host.ok("volume delete ballast").map(drop)
+    fixture.host.ok("volume delete ballast --purge").map(drop)
 }
 
 /// Powers all hosts on. The pool and the guest must return without any request.

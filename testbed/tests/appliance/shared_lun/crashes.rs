@@ -46,7 +46,15 @@ impl Operation {
             Self::Create => Some(api.volume_create(&empty_volume(VICTIM, 64)?).await?.task),
             Self::Extend => guest.begin(&api, OVERFLOW).await.map(|()| None)?,
             Self::Snapshot => Some(api.vm_snapshot_take(VM, &snapshot(SNAPSHOT)?).await?.task),
-            Self::Delete => Some(api.volume_delete(VICTIM).await?.task),
+            Self::Delete => {
+                let removal = api.call(
+                    &api::endpoints::volume_delete,
+                    &[&VICTIM],
+                    &[("purge", 1)],
+                    &(),
+                );
+                Some(removal.await?.task)
+            }
         })
     }
 }

@@ -235,7 +235,7 @@ async fn time_starts(fixture: &Fixture<'_>, count: usize) -> Result<f64> {
         fixture.host.kill_vm().await?;
     }
     fixture.say(&format!("starts with {count} volumes: {seconds:.2?} s"));
-    fixture.host.ok(&format!("vm delete {VM}"))?;
+    fixture.host.ok(&format!("vm delete {VM} --purge"))?;
     Ok(median(&mut seconds))
 }
 

@@ -359,7 +359,14 @@ impl<'a> Fixture<'a> {
 
     pub async fn delete_volume(&self, name: &str) -> Result<()> {
         let api = self.api();
-        let removal = api.volume_delete(name).await?;
+        let removal = api
+            .call(
+                &api::endpoints::volume_delete,
+                &[&name],
+                &[("purge", 1)],
+                &(),
+            )
+            .await?;
         api.task_wait(removal.task, SLOW).await?;
         Ok(())
     }
@@ -381,7 +388,8 @@ impl<'a> Fixture<'a> {
             if vm.intent != VmIntent::Stopped {
                 api.task_wait(api.vm_kill(vm.id).await?.task, SLOW).await?;
             }
-            self.host.ok(&format!("vm delete {} --volumes", vm.name))?;
+            self.host
+                .ok(&format!("vm delete {} --volumes --purge", vm.name))?;
         }
         Ok(())
     }

@@ -89,8 +89,12 @@ impl Walk<'_> {
 
     pub async fn delete(&self, vm: &str) -> Result<()> {
         self.done(self.api.vm_kill(vm).await?.task).await?;
-        self.done(self.api.vm_delete_with_volumes(vm).await?.task)
-            .await
+        let query = [("volumes", 1), ("purge", 1)];
+        let removal = (self
+            .api
+            .call(&api::endpoints::vm_delete, &[&vm], &query, &()))
+        .await?;
+        self.done(removal.task).await
     }
 
     async fn set_vcpus(&mut self, vcpus: u8) -> Result<()> {
@@ -241,15 +245,11 @@ impl Walk<'_> {
         if !has_memory {
             self.model.machine.reboot();
         }
-        let reverted = if operation == RevertDisks {
-            let options = from_value(json!({"hardware": false}))?;
-            self.api
-                .vm_snapshot_restore(&self.vm, &name, &options)
-                .await?
-        } else {
-            self.api.vm_snapshot_revert(&self.vm, &name).await?
-        };
-        self.done(reverted.task).await
+        // The model has no undo points.
+        let hardware = operation != RevertDisks;
+        let options = from_value(json!({"hardware": hardware, "undo": false}))?;
+        let reverted = self.api.vm_snapshot_restore(&self.vm, &name, &options);
+        self.done(reverted.await?.task).await
     }
 
     /// Boots a clone, overwrites some of its data, and deletes it.

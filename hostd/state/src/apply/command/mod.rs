@@ -472,6 +472,10 @@ pub enum Command {
     // Pools.
     /// Reports space, sets an overcommit limit, changes LVM disks, or deletes a VM with its volumes.
     Storage { change: StorageChange },
+    /// Moves an object to the trash, restores it or purges it.
+    Trash {
+        change: Box<crate::jobs::trash::TrashChange>,
+    },
     /// Creates, changes or reports on a replicated pool.
     Replication {
         pool: PoolId,

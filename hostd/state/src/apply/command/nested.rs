@@ -7,6 +7,7 @@ use crate::apply::Command;
 use crate::jobs::pool_evacuation::EvacuationChange;
 use crate::jobs::schedules::ScheduleChange;
 use crate::jobs::survey::SurveyChange;
+use crate::jobs::trash::TrashChange;
 use crate::jobs::verification::VerificationChange;
 use crate::transitions::edits::Edit;
 use crate::transitions::memory_tier::TierChange;
@@ -26,6 +27,13 @@ impl From<ScheduleChange> for Command {
     fn from(change: ScheduleChange) -> Self {
         let change = Box::new(change);
         Self::Schedule { change }
+    }
+}
+
+impl From<TrashChange> for Command {
+    fn from(change: TrashChange) -> Self {
+        let change = Box::new(change);
+        Self::Trash { change }
     }
 }
 

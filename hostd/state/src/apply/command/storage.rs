@@ -3,7 +3,8 @@
 use api::ids::{HostId, PoolId, TaskId, VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::jobs::{pool_evacuation, survey};
+use crate::jobs::{pool_evacuation, removals, survey};
+use crate::records::pools::PendingRemoval;
 use crate::records::space::{Measurement, Storage};
 use crate::records::{Outcome, Refused};
 use crate::transitions::space::{self, measured, set_overcommit};
@@ -140,7 +141,14 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
             set_overcommit(step.state, *storage, *percent)
         }
         StorageChange::Lvm { pool, change } => pools::lvm::apply(step, *pool, change),
-        StorageChange::Datastore { pool, change } => pools::datastore::apply(step, *pool, change),
+        StorageChange::Datastore { pool, change } => match **change {
+            pools::datastore::DatastoreChange::Detach { task }
+                if (step.state.pool(*pool)).is_some_and(|it| it.datastore.is_some()) =>
+            {
+                removals::remove_pool(step, *pool, PendingRemoval { task, detach: true })
+            }
+            _ => pools::datastore::apply(step, *pool, change),
+        },
         StorageChange::Evacuation { pool, change } => pool_evacuation::apply(step, *pool, change),
         StorageChange::NfsLocks { pool, change } => pools::nfs_locks::apply(step, *pool, change),
         StorageChange::Paths { pool, paths } => space::paths_observed(step, *pool, paths),

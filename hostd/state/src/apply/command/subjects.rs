@@ -14,6 +14,7 @@ use crate::jobs::backups::BackupChange;
 use crate::jobs::imports::ImportChange;
 use crate::jobs::schedules::ScheduleChange;
 use crate::jobs::sites::SiteChange;
+use crate::jobs::trash::TrashChange;
 use crate::records::State;
 use crate::records::vms::snapshots::SnapshotAct;
 use crate::transitions::edits::Edit;
@@ -67,7 +68,10 @@ impl Command {
             | Self::VmRemoved { vm, .. }
             | Self::VmPlugged { vm, .. }
             | Self::VmSnapshotObserved { vm, .. } => vec![Touches(vm.0)],
-            Self::VolumeGrow { volume, .. } => changes(Some(volume.0), state.sole_user(*volume)),
+            Self::VolumeGrow { volume, .. } => {
+                let vm = state.sole_user(*volume);
+                changes(Some(volume.0), vm.filter(|it| !state.is_trashed(it.0)))
+            }
             Self::VolumeMove { volume, .. } | Self::VolumeObserved { volume, .. } => {
                 vec![Scope(volume.0)]
             }
@@ -135,6 +139,7 @@ impl Command {
                 | ScheduleChange::Advance => vec![],
             },
             Self::Storage { change } => of_storage(change),
+            Self::Trash { change } => of_trash(change),
             Self::Sdn { change } => of_sdn(state, change),
             Self::Backup { change } => of_backup(state, change),
             Self::Site { change } => of_site(change),
@@ -237,6 +242,18 @@ fn of_storage(change: &StorageChange) -> Vec<Subject> {
         | StorageChange::NfsLocks { .. }
         | StorageChange::Paths { .. }
         | StorageChange::Refresh(_) => vec![],
+    }
+}
+
+fn of_trash(change: &TrashChange) -> Vec<Subject> {
+    match change {
+        TrashChange::Delete { object, .. } => {
+            let is_vm = object.kind == api::projects::ObjectKind::Vm;
+            changes(Some(object.id), is_vm.then_some(VmId(object.id)))
+        }
+        TrashChange::Restore { id, .. } => vec![Scope(*id)],
+        TrashChange::Merge { vm, .. } => vec![Touches(vm.0)],
+        TrashChange::Purge { .. } | TrashChange::Settings(_) => vec![],
     }
 }
 

@@ -1,6 +1,7 @@
 //! What is always true, whatever was asked in whatever order. Checked after every command in tests.
 
 mod encryption;
+mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +55,7 @@ pub fn violations(state: &State) -> Vec<String> {
     wrong.0.extend(pools::datastore::violations(state));
     wrong.0.extend(sites::runs::violations(state));
     wrong.0.extend(encryption::violations(state));
+    trash::check(state, &mut wrong);
     tasks(state, &mut wrong);
     explanations(state, &mut wrong);
     let grants = state

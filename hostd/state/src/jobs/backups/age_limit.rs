@@ -25,7 +25,8 @@ impl State {
     /// milliseconds until then.
     pub fn expiring_last_backups(&self) -> impl Iterator<Item = (&BackupRecord, u64)> {
         let mut last = BTreeMap::<VmId, (&BackupRecord, u64)>::new();
-        for backup in (self.backups()).filter(|it| it.is_intact() && self.vm(it.vm).is_none()) {
+        for backup in (self.live_backups()).filter(|it| it.is_intact() && self.vm(it.vm).is_none())
+        {
             let limit = limit_and_age_ms(self, backup).filter(|_| !backup.is_protected());
             let left_ms = limit.map_or(u64::MAX, |(limit, age)| limit.saturating_sub(age));
             let known = last.entry(backup.vm).or_insert((backup, left_ms));
@@ -60,16 +61,18 @@ fn expired(state: &State) -> BTreeMap<BackupTargetId, Vec<BackupId>> {
     }
     let series = |it: &BackupRecord| (it.vm, it.schedule);
     let mut newest = BTreeMap::new();
-    for backup in state.backups().filter(|it| it.is_intact()) {
+    for backup in state.live_backups().filter(|it| it.is_intact()) {
         let order = newest.entry(series(backup)).or_insert(backup.order());
         *order = backup.order().max(*order);
     }
-    for backup in state.backups() {
+    for backup in state.live_backups() {
         let is_superseded = newest.get(&series(backup)) > Some(&backup.order());
         if limit_and_age_ms(state, backup).is_some_and(|(limit, age)| age > limit)
+            // A VM in the trash keeps its last backup, which ages from the purge.
             && (is_superseded || state.vm(backup.vm).is_none())
             && (backup.is_intact() || backup.is_partly_deleted())
             && !backup.is_protected()
+            && !state.is_spared(backup)
             && state.job_of_backup(backup.id).is_none()
             && state.copy_of_backup(backup.id).is_none()
         {

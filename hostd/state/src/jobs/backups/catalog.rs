@@ -22,7 +22,7 @@ use crate::records::backups::{BackupRecord, Contents, Job, Mark, Stored, Work, c
 use crate::records::{Feature, Outcome, Refused, State};
 use crate::rules::conflicts::Operation;
 use crate::transitions::Step;
-use crate::transitions::backups::change;
+use crate::transitions::backups::{change, spare};
 
 /// A backup that a scan found in a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,7 +90,7 @@ fn get(state: &State, id: BackupId) -> Result<&BackupRecord, Refused> {
     (state.backup(id)).ok_or_else(|| Refused::not_found("backup", id))
 }
 
-/// A complete backup that is not being deleted. It may be damaged.
+/// A complete backup that is neither in the trash nor being deleted. It may be damaged.
 pub(crate) fn readable(state: &State, id: BackupId) -> Result<(&BackupRecord, &Stored), Refused> {
     let backup = get(state, id)?;
     not_deleting(state, backup)?;
@@ -104,6 +104,9 @@ pub(crate) fn readable(state: &State, id: BackupId) -> Result<(&BackupRecord, &S
 }
 
 fn not_deleting(state: &State, backup: &BackupRecord) -> Result<(), Refused> {
+    if state.is_trashed(backup.id.0) {
+        return Err(Refused::not_found("backup", backup.id));
+    }
     match state.is_deleting(backup.id) {
         false => Ok(()),
         true => Err(Refused::wrong_phase(
@@ -129,7 +132,7 @@ pub(crate) fn create(
         return Err(Refused::exists("backup", id));
     }
     if state.backups.catalog.len() >= BACKUPS_MAX {
-        return Err(catalog_full());
+        return Err(catalog_full(step.state));
     }
     state.permits(Operation::BackUp, &*state.without_attached_backups(vm))?;
     // Each schedule keeps its own backups, so it waits for a backup that is not its own.
@@ -190,6 +193,7 @@ pub(crate) fn new_entry(
         created_at: at,
         completed_revision: None,
         ages_from: None,
+        spared_until: None,
         renamed_networks: Vec::new(),
         revision: step.revision,
     }
@@ -217,7 +221,7 @@ pub(super) fn import(
     }
     step.state.backups.catalog.remove(found.backup.0);
     if step.state.backups.catalog.len() >= BACKUPS_MAX {
-        return Err(catalog_full());
+        return Err(catalog_full(step.state));
     }
     let remembered = step.state.backups.history.get(&found.backup.0);
     let vm = (contents.vm, &contents.config.name);
@@ -262,6 +266,9 @@ pub(super) fn update(
         Some(true) => Mark::Absent,
         _ => old.mark,
     };
+    if step.restrictions.no_destroy && old.is_protected() && update.protected == Some(false) {
+        spare(step, id, 0);
+    }
     change(step, id, |backup| {
         backup.mark = mark;
         backup.protected = update.protected.unwrap_or(backup.protected);
@@ -286,20 +293,16 @@ pub(super) fn verify(
     jobs::submit(step, Job::new(task, host, target, work))
 }
 
-pub(super) fn delete(
-    step: &mut Step<'_>,
-    id: BackupId,
-    task: TaskId,
-    host: HostId,
-) -> Result<Outcome, Refused> {
-    let backup = get(step.state, id)?;
-    if let Some(job) = step.state.job_of_backup(id) {
+/// A backup that nothing uses or protects.
+pub(crate) fn deletable(state: &State, id: BackupId) -> Result<&BackupRecord, Refused> {
+    let backup = get(state, id)?;
+    if let Some(job) = state.job_of_backup(id) {
         return Err(Refused::in_use(
             format!("backup `{}` is used by task {}", backup.name, job.task),
             "wait for the task to finish, or cancel the task",
         ));
     }
-    if let Some(volume) = step.state.copy_of_backup(id) {
+    if let Some(volume) = state.copy_of_backup(id) {
         let what = format!("backup `{}`", backup.name);
         return Err(in_use::refusal(&what, volume));
     }
@@ -309,6 +312,16 @@ pub(super) fn delete(
             "remove the protection first",
         ));
     }
+    Ok(backup)
+}
+
+pub(crate) fn delete(
+    step: &mut Step<'_>,
+    id: BackupId,
+    task: TaskId,
+    host: HostId,
+) -> Result<Outcome, Refused> {
+    let backup = deletable(step.state, id)?;
     if backup.stored.is_some() {
         let job = Job::new(
             task,
@@ -331,9 +344,10 @@ pub(crate) fn remove_where(step: &mut Step<'_>, matches: impl Fn(&BackupRecord) 
     }
 }
 
-fn catalog_full() -> Refused {
+fn catalog_full(state: &State) -> Refused {
+    let trash = state.trashed_backups_note(None);
     Refused::exhausted(
-        format!("the catalog has reached the limit of {BACKUPS_MAX} backups"),
+        format!("the catalog has reached the limit of {BACKUPS_MAX} backups{trash}"),
         "delete backups, or shorten the retention of the schedules",
     )
 }

@@ -67,6 +67,9 @@ pub(super) fn run(
         ));
     };
     status.interval_minutes = set.interval_minutes.unwrap_or(status.interval_minutes);
+    if (set.keep).is_some_and(|it| it < status.keep && !status.snapshots.is_empty()) {
+        step.may_destroy("keeping fewer configuration backups")?;
+    }
     status.keep = set.keep.unwrap_or(status.keep);
     if !(1..=INTERVAL_MINUTES_MAX).contains(&status.interval_minutes)
         || !(1..=KEEP_MAX).contains(&status.keep)

@@ -5,6 +5,7 @@
 
 use api::backups::VmBackupDisk;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
+use api::names::Ref;
 use api::stored_vms::StoredVm;
 use api::units::Millis;
 use api::volumes::VolumePhase;
@@ -14,7 +15,7 @@ use crate::records::backups::Contents;
 use crate::records::encryption::alternate_id;
 use crate::records::files::Files;
 use crate::records::state::LEAP;
-use crate::records::vms::snapshots::Snapshots;
+use crate::records::vms::snapshots::{Snapshots, written};
 use crate::records::{State, VmRecord};
 use crate::transitions::step;
 
@@ -41,6 +42,9 @@ pub struct Definition {
     pub(crate) state_epoch: u32,
     /// Whether the VM had SSH keys, user data, an answer file, an OVF environment or guestinfo.
     pub(crate) had_seeds: bool,
+    /// Whether the VM is in the trash. The settings are those from before its deletion.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) trashed: bool,
 }
 
 /// Why a stored definition cannot be used. No message quotes the definition.
@@ -110,7 +114,8 @@ impl State {
         let due = self.left_by.iter().filter_map(|(id, (vm, generation))| {
             let volume = self.volume(*id).filter(|it| it.host == host)?;
             // A VM that uses the volume replaces the definition, and a recovery may need it.
-            let is_left = self.vms_with_volume(*id).next().is_none() && self.vm(*vm).is_none();
+            let is_left = self.vms_with_volume(*id).next().is_none()
+                && self.vm(*vm).is_none_or(|it| it.generation > *generation);
             let is_settled = volume.phase == VolumePhase::Ready && !self.awaits_confirmation();
             let place = (volume.pool?, self.stored_id(*id));
             (is_left && is_settled).then_some((place, (*vm, recoveries(*generation))))
@@ -125,8 +130,51 @@ impl State {
             && self.has_complete_disks(vm).is_ok()
     }
 
-    /// A VM's definition, with revision 0.
+    /// A VM's definition, with revision 0. `None` while the VM is being purged.
     pub fn definition(&self, vm: &VmRecord) -> Option<Definition> {
+        match self.vms.is_trashed(vm.id.0) {
+            true => self.trashed_definition(vm),
+            false => self.definition_of_record(vm),
+        }
+    }
+
+    /// Puts back the links that the deletion has moved from the record into the entry.
+    fn trashed_definition(&self, vm: &VmRecord) -> Option<Definition> {
+        let entry = self.trash_entry(vm.id.0)?;
+        let links = entry.links.as_deref()?;
+        let former = links.former.clone();
+        let has_its_disks = written(&former).eq(written(vm))
+            && (former.disks.iter()).all(|it| self.volume(it.volume).is_some());
+        let mut whole = VmRecord {
+            nics: former.nics,
+            cloud_init: former.cloud_init,
+            affinity: former.affinity,
+            start_after: former.start_after,
+            resource_pool: former.resource_pool,
+            autostart: former.autostart,
+            ..vm.clone()
+        };
+        if has_its_disks {
+            (whole.boot, whole.disks) = (former.boot, former.disks);
+            (whole.pci_slots, whole.slot_numbers) = (former.pci_slots, former.slot_numbers);
+        }
+        let mut definition = self.definition_of_record(&whole)?;
+        for nic in &mut definition.contents.config.nics {
+            let groups = nic.security.iter_mut().flat_map(|it| &mut it.groups);
+            for used in groups.chain([&mut nic.network]) {
+                // An ID remains only if the object has been deleted since.
+                if let Ref::Id(id) = *used
+                    && let Some(name) = entry.names.get(&id)
+                {
+                    *used = Ref::Name(name.clone());
+                }
+            }
+        }
+        definition.contents.references.as_mut()?.addresses = links.addresses.clone();
+        Some(definition)
+    }
+
+    fn definition_of_record(&self, vm: &VmRecord) -> Option<Definition> {
         let (contents, mut seeds) = self.backup_contents(vm, Millis(0))?;
         seeds.guestinfo.take_if(|it| it.is_empty());
         let volumes = || vm.volumes().filter_map(|id| self.volume(id));
@@ -144,6 +192,7 @@ impl State {
             home: home.map(|it| it.name.clone()),
             state_epoch: u32::try_from(vm.migrations.state_epoch).unwrap_or(u32::MAX),
             had_seeds: seeds != super::Seeds::default() || vm.windows().is_some(),
+            trashed: self.vms.is_trashed(vm.id.0),
         })
     }
 
@@ -151,6 +200,7 @@ impl State {
     pub fn stored_vm(&self, stored: &Definition) -> Option<StoredVm> {
         let Contents { vm, config, .. } = &stored.contents;
         if let Some(vm) = self.vm(*vm) {
+            self.live_vm(vm.id)?;
             let (restore, own) = (self.unconfirmed_restore.as_ref()?, self.definition(vm)?);
             // A restored pool can bring back a definition that is older than the configuration.
             // Its revision says nothing if it is from a cluster that had the VM before this one.
@@ -170,6 +220,7 @@ impl State {
         }
         view.snapshots = Vec::from_iter(stored.snapshots.view().into_iter().map(|it| it.name));
         view.networks = Vec::from_iter(config.nics.iter().map(|it| it.network.to_string()));
+        view.trashed = stored.trashed;
         view.registered = self.vm(*vm).is_some();
         Some(view)
     }

@@ -7,6 +7,7 @@ use api::projects::ObjectKind;
 
 use super::{FoundBackup, free_name, references};
 use crate::records::backups::{BackupRecord, Remembered};
+use crate::records::table::Owned;
 use crate::records::{Feature, State};
 use crate::transitions::Step;
 use crate::transitions::backups::trim;
@@ -19,6 +20,10 @@ pub(crate) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId)
     step.within(project, |step| {
         let entries = &mut step.state.backups.catalog;
         for mut entry in strays {
+            if entries.is_trashed(entry.id.0) {
+                entries.transfer(entry.id.0, project);
+                continue;
+            }
             entries.remove(entry.id.0);
             if entries.named(&entry.name).is_some() {
                 entry.name = free_name(&entry.name, "moved", &*entries);

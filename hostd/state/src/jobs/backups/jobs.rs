@@ -114,7 +114,8 @@ impl State {
                         .map(Delay::Vm),
                 }
             }
-            Work::Restore(restore) => (!restore.is_allocated()).then_some(Delay::Volumes),
+            Work::Restore(restore) if !restore.is_allocated() => Some(Delay::Volumes),
+            Work::Restore(restore) => super::restore::undo::delay(self, restore).map(Delay::Vm),
             Work::RestoreDisk(plan) => (!plan.is_allocated).then_some(Delay::Volumes),
             // A copy holds a lock on the repository, and a prune would move its chunks.
             Work::Prune if self.copy_from_target(job.target).is_some() => Some(Delay::Copy),

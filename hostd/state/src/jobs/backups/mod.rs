@@ -11,6 +11,7 @@ pub(crate) mod catalog;
 mod configuration;
 pub(crate) mod contents;
 pub mod definition;
+mod displacement;
 mod evacuation;
 pub(crate) mod history;
 pub mod inventory;

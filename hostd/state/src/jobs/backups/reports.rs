@@ -443,7 +443,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         // A committed restore waits for the VM's host, because it needs no repository to finish.
         let is_committed = restore.is_some_and(|it| it.firmware.is_some());
         let follows = is_committed || (!job.started && restore.is_none());
-        let host = match vm.map(|vm| state.vm(vm)) {
+        let host = match vm.map(|vm| state.live_vm(vm)) {
             Some(None) => {
                 let deleted = fault("not_found", "the VM was deleted", "no action is needed");
                 failed.push((job.clone(), deleted));
@@ -457,6 +457,8 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             let lost = fault("unavailable", cause, "repeat the request");
             failed.push((job.clone(), lost));
             stranded.push(job.clone());
+        } else if let Some(fault) = restore.and_then(|it| restore::undo::failure(state, it)) {
+            failed.push((job.clone(), fault));
         } else if host != job.host {
             moved.push((
                 job.task,

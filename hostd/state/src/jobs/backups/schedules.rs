@@ -13,7 +13,7 @@ use api::names::Ref;
 use api::units::Millis;
 use api::vm_selection::{SELECTORS_MAX, VmSelection};
 
-use super::{backlog, targets};
+use super::{backlog, displacement, targets};
 use crate::records::backups::{BackupRecord, Contents, Job, ScheduleRecord, ZoneRules, calendar};
 use crate::records::{Feature, Order, Outcome, Refused, State, VmRecord};
 use crate::transitions::{self, Step};
@@ -67,7 +67,7 @@ impl State {
     /// Why a backup of the schedule's last run has failed or is damaged.
     fn last_run_failure(&self, schedule: &ScheduleRecord) -> Option<Condition> {
         let began = schedule.last_run_at?;
-        let own = (self.backups()).filter(|it| it.schedule == Some(schedule.id));
+        let own = (self.live_backups()).filter(|it| it.schedule == Some(schedule.id));
         let mut recent = own.filter(|it| it.created_at >= began && !it.is_partly_deleted());
         recent.find_map(|backup| {
             let (vm, mut problem) = (&backup.vm_name, backup.condition.clone()?);
@@ -208,6 +208,10 @@ pub(super) fn update(
     };
     let is_retimed = clock(&spec) != clock(&schedule.spec);
     schedule.zone = checked_zone(&spec, zone)?;
+    displacement::check_retention(step, &schedule, spec.retention)?;
+    if spec.timing != schedule.spec.timing {
+        displacement::spare_all(step, &schedule);
+    }
     if spec.paused && !schedule.spec.paused {
         schedule.waiting.clear();
         schedule.stranded.clear();
@@ -229,6 +233,7 @@ pub(super) fn limit_age(
     days: u16,
 ) -> Result<Outcome, Refused> {
     let mut schedule = get(step.state, id)?;
+    displacement::check_age_limit(step, &schedule, days)?;
     schedule.max_age_days = (days > 0).then_some(days);
     // Backups from before level 6 have only a date, which may be wrong.
     let now = Some(step.state.steady_time());
@@ -240,13 +245,14 @@ pub(super) fn limit_age(
     Ok(put(step, schedule))
 }
 
-/// The deleted VMs in a schedule that still have backups. Clients do not see them in the list, so
-/// an update would drop them.
+/// The deleted VMs in a schedule that are in the trash or still have backups. Clients do not see
+/// them in the list, so an update would drop them.
 fn restorable_vms(state: &State, schedule: &ScheduleRecord) -> Vec<Ref> {
     let is_restorable = |vm: &&Ref| {
         state.has(Feature::BackupUpkeep)
             && state.vms.find_anywhere(vm).is_none()
-            && state.backups().any(|it| **vm == Ref::Id(it.vm.0))
+            && (matches!(vm, Ref::Id(id) if state.is_trashed(*id))
+                || state.backups().any(|it| **vm == Ref::Id(it.vm.0)))
     };
     (schedule.spec.vms.iter().filter(is_restorable).cloned()).collect()
 }
@@ -304,6 +310,7 @@ pub(super) fn run(
             };
         schedule.plan_next_run(after);
     }
+    displacement::spare_all(step, &schedule);
     backlog::add_run(step, &mut schedule, ids);
     schedule.last_run_at = Some(step.at);
     Ok(put(step, schedule))
@@ -332,7 +339,7 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
             && !it.is_protected()
             && !state.is_deleting(it.id)
     };
-    let mut backups: Vec<_> = state.backups().filter(counts).collect();
+    let mut backups: Vec<_> = state.live_backups().filter(counts).collect();
     backups.order_by_key(|it| Reverse((it.order(), it.id == newest.id)));
     let times: Vec<_> = backups.iter().map(|it| it.created_at).collect();
     let kept = calendar::kept(
@@ -341,8 +348,8 @@ pub(super) fn expired(state: &State, newest: &BackupRecord) -> Vec<BackupId> {
         &times,
         state.has(Feature::BackupUpkeep),
     );
-    let expired = backups.iter().zip(kept).filter(|(_, kept)| !kept);
-    let interrupted = (state.backups())
+    let expired = (backups.iter().zip(kept)).filter(|(it, kept)| !kept && !state.is_spared(it));
+    let interrupted = (state.live_backups())
         .filter(|it| series(it) == series(newest) && it.is_partly_deleted() && !it.is_protected());
     let ids = expired.map(|(backup, _)| backup.id);
     let ids = ids.chain(interrupted.map(|backup| backup.id));

@@ -12,6 +12,7 @@ use super::{catalog, history, jobs, restore};
 use crate::records::backups::{Access, Job, Notes, TargetRecord, Work};
 use crate::records::{Feature, Outcome, Refused, State};
 use crate::rules::target_servers::is_inside;
+use crate::rules::trash_space::Container;
 use crate::transitions::{Step, pools};
 
 /// The longest passphrase, key, URL or prefix, in bytes.
@@ -194,6 +195,7 @@ pub(super) fn delete(step: &mut Step<'_>, id: BackupTargetId) -> Result<Outcome,
             "choose another target for them, or disable them",
         ));
     }
+    step.may_remove(&format!("backup target `{name}`"), Container::Target(id))?;
     history::detached(step, id);
     remove(step, id);
     Ok(Outcome::object(id.0))

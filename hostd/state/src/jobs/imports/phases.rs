@@ -86,7 +86,7 @@ fn update(step: &mut Step<'_>, id: ImportPlanId, change: Change) {
 }
 
 fn advance(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry> {
-    let removed = old.vm.filter(|vm| step.state.vm(*vm).is_none());
+    let removed = old.vm.filter(|vm| step.state.live_vm(*vm).is_none());
     let needs_attention = match old.phase {
         ImportPhase::Preparing if old.vm.is_none() => false,
         ImportPhase::Copying if old.warm().is_some_and(|it| it.is_resting()) => {

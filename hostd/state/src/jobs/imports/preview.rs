@@ -218,7 +218,7 @@ fn overfull_hosts(future: &State, vms: &[ImportVmPreview]) -> Vec<String> {
     let hosts: BTreeSet<HostId> = vms.iter().filter_map(|vm| vm.host).gather();
     let overfull = hosts.into_iter().filter_map(|id| {
         let host = future.host(id)?;
-        let missing = future.usage.placed.get(&id)?.charge() - placement::capacity(future, host);
+        let missing = future.placed(id).charge() - placement::capacity(future, host);
         let missing = Mib(missing.ram.max(missing.total));
         let name = &host.name;
         (missing > Mib(0))

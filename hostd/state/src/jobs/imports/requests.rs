@@ -157,11 +157,20 @@ pub(super) fn retry(
             ));
         }
         has_only_imported_disks(state, entry, vm)?;
+        may_discard(step, entry, vm)?;
         entry.discards = true;
     }
     job::begin(step, id, &entries);
     plans::put_entries(step, &plan, entries);
     Ok(Outcome::object(id.0))
+}
+
+/// A VM that has run or changed since its import has data that its source lacks.
+fn may_discard(step: &Step<'_>, entry: &Entry, vm: &VmRecord) -> Result<(), Refused> {
+    match vm.generation > 0 || vm.revision != entry.vm_revision {
+        true => step.may_destroy(format!("deleting the imported VM `{}`", vm.name)),
+        false => Ok(()),
+    }
 }
 
 /// Consent to delete an imported VM does not cover a volume that was attached later.
@@ -214,6 +223,7 @@ pub(super) fn rollback(
         }
         if let Some(vm) = entry.our_vm(step.state).filter(|_| request.delete_vms) {
             has_only_imported_disks(step.state, entry, vm)?;
+            may_discard(step, entry, vm)?;
         }
         entry.finishes_copy = step.state.has(Feature::HeldVolumes)
             && (entry.finishes_copy || (start_source && !entry.source_changed))

@@ -1,5 +1,7 @@
 //! What keeps a pool from being deleted, and the move that takes each part out.
 //!
+//! The trash moves like everything else.
+//!
 //! Templates need no move: their images are stored on hosts. A pool holds only the base of their
 //! linked clones, which is removed with the last clone.
 
@@ -47,7 +49,10 @@ impl Route {
             drop_snapshots,
             ..Default::default()
         };
+        // The evacuation's request was checked, and the present command may be anybody's.
+        let no_destroy = std::mem::take(&mut step.restrictions.no_destroy);
         let begun = moves::begin(step, self.volume, task, &spec);
+        step.restrictions.no_destroy = no_destroy;
         begun.map(drop).map_err(|why| match why.code {
             ErrorCode::NotReady | ErrorCode::WrongPhase => Obstacle::Delay(why),
             _ => Obstacle::Blocker(why),
@@ -115,7 +120,7 @@ pub(super) fn find(state: &State, pool: PoolId, to: PoolId, object: Uuid) -> Opt
 fn of_volume(state: &State, pool: PoolId, to: PoolId, volume: &VolumeRecord) -> Option<Content> {
     occupies(volume, pool).then(|| Content {
         object: volume.id.0,
-        description: format!("volume `{}`", volume.name),
+        description: format!("volume `{}`{}", volume.name, state.trash_label(volume.id.0)),
         route: route(state, volume, Some(to)),
     })
 }
@@ -131,11 +136,19 @@ fn of_vm(state: &State, pool: PoolId, vm: &VmRecord) -> Option<Content> {
             "move that disk to another pool",
         ),
         Some(first) => route(state, first, first.pool),
+        None if state.is_trashed(vm.id.0) => blocked(
+            "the VM has no disk",
+            "restore the VM and attach a disk, or purge the VM",
+        ),
         None => blocked("the VM has no disk", "attach a disk, or delete the VM"),
     };
     Some(Content {
         object: vm.id.0,
-        description: format!("the state of VM `{}`", vm.name),
+        description: format!(
+            "the state of VM `{}`{}",
+            vm.name,
+            state.trash_label(vm.id.0)
+        ),
         route,
     })
 }

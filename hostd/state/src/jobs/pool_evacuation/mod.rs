@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use self::contents::{Content, Obstacle};
 use crate::records::pools::Evacuation;
-use crate::records::{Fault, Outcome, PoolRecord, Problem, Reason, Refused, State};
+use crate::records::{Fault, Feature, Outcome, PoolRecord, Problem, Reason, Refused, State};
 use crate::transitions::images::superseded;
 use crate::transitions::{Step, everywhere, moves, pools};
 
@@ -106,6 +106,9 @@ fn start(
             ),
             "wait for that evacuation, or cancel it",
         ));
+    }
+    if spec.drop_snapshots && step.state.has(Feature::UndoPoints) {
+        step.may_destroy("an evacuation that drops snapshots and undo points")?;
     }
     step.task_begin(task, TaskKind::PoolEvacuate, id.0)?;
     pool.evacuation = Some(Box::new(Evacuation {

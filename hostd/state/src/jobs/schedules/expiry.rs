@@ -26,6 +26,12 @@ pub(super) fn set(
 ) -> Result<Outcome, Refused> {
     let snapshot = step.state.vm(id).and_then(|vm| vm.snapshots.named(name));
     snapshot.map_or(Ok(()), snapshots::is_whole)?;
+    if let Some(point) = snapshot.filter(|it| it.is_undo_point())
+        && let Some(new) = snapshot_labels::lifetime(step, seconds, None).expiry
+        && (point.lifetime.expiry).is_none_or(|old| new.steady < old.steady)
+    {
+        step.may_destroy(format!("shortening the lifetime of undo point `{name}`"))?;
+    }
     put_lifetime(step, id, name, seconds).map(|()| Outcome::object(id.0))
 }
 
@@ -67,7 +73,11 @@ pub(super) fn delete_due(step: &mut Step<'_>) {
 
 /// The oldest snapshot of each VM that should and can be deleted now.
 pub(super) fn due(state: &State, now: Millis) -> impl Iterator<Item = (VmId, &SnapshotRecord)> {
-    let vms = state.usage.expiring.iter().filter_map(|id| state.vm(*id));
+    let vms = state
+        .usage
+        .expiring
+        .iter()
+        .filter_map(|id| state.live_vm(*id));
     vms.filter_map(move |vm| {
         let has_expired = |it: &SnapshotRecord| {
             (it.lifetime.expiry).is_some_and(|it| it.steady <= state.steady_time())

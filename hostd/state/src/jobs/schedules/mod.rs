@@ -172,6 +172,10 @@ fn saved(
     if old.is_none_or(|it| state.selection_view(&it.spec.selection) != spec.selection) {
         spec.selection = resolved(state, &spec, &rights, project)?;
     }
+    // Clients do not see the deleted VMs that may return, so an update would drop them.
+    let listed = old.iter().flat_map(|it| &it.spec.selection.vms);
+    let deleted = listed.filter(|it| matches!(it, Ref::Id(vm) if state.may_return(*vm)));
+    spec.selection.vms.extend(deleted.cloned());
     let mut schedule = ActionSchedule {
         id,
         zone: ZoneRules::checked(spec.time_zone.as_ref(), zone)?,

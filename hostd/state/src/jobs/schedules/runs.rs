@@ -64,7 +64,7 @@ impl State {
         let can_continue = |schedule: &ActionSchedule| {
             schedule.run.waiting.iter().any(|id| {
                 let is_ready = |vm| ready(self, schedule.spec.action, vm).is_ok();
-                is_overdue(schedule, now) || self.vm(*id).is_none_or(is_ready)
+                is_overdue(schedule, now) || self.live_vm(*id).is_none_or(is_ready)
             })
         };
         self.runs_schedules().is_ok()
@@ -140,7 +140,7 @@ pub(super) fn advance(step: &mut Step<'_>) -> Result<(), Refused> {
 }
 
 fn begin(step: &mut Step<'_>, schedule: &mut ActionSchedule) {
-    let (vms, left) = (step.state.vms(), schedule.run.waiting.len());
+    let (vms, left) = (step.state.live_vms(), schedule.run.waiting.len());
     let cause = format!("{left} of its VMs were still busy at the end of the previous run");
     let next = "check the VMs' tasks and hosts, or run the schedule less often";
     schedule.run = Run {
@@ -276,7 +276,7 @@ fn check_chain(state: &State, vm: &VmRecord) -> Result<(), Refused> {
         .filter(|it| it.lifetime.schedule.is_some() && !it.deleting);
     let mut volumes = written(vm).filter_map(|id| state.volume(id));
     if scheduled.count() > SCHEDULED_SNAPSHOTS_MAX
-        || taken.len() + 1 >= SNAPSHOTS_MAX
+        || vm.snapshots.ordinary().count() + 1 >= SNAPSHOTS_MAX
         || volumes.any(|it| it.files.chain(it.files.head()).len() + 1 >= DEPTH_MAX)
     {
         return Err(Refused::exhausted(

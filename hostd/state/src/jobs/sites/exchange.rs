@@ -118,6 +118,10 @@ fn replica_status(state: &State, replica: &ReplicaRecord) -> ReplicaStatus {
         keep_points: replica.keep_points,
         is_up: vm.is_some_and(|it| it.is_up() || it.on_disk.is_some()),
         is_sending: sending::sends(replica.role) && replica.job.is_some(),
+        is_rewound: state.sites.rewound.contains(&replica.vm)
+            && state
+                .site(replica.site)
+                .is_some_and(SiteRecord::saves_standbys),
         point,
         rejected,
         request: replica.receiving.request.filter(|_| is_standby),

@@ -16,6 +16,7 @@ mod mapping;
 pub(crate) mod newer_settings;
 pub(crate) mod ownership;
 mod pairing;
+pub(crate) mod parking;
 mod plans;
 mod points;
 pub(crate) mod protection;
@@ -30,7 +31,7 @@ mod views;
 
 use api::ids::{HostId, RecoveryPlanId, SiteId, TaskId, VmId};
 use api::recovery_plans::{RecoveryKind, RecoveryPlanSpec, RecoveryStart};
-use api::sites::{ReplicaRole, ReplicaSelection, SiteCreate, SiteUpdate};
+use api::sites::{ReplicaSelection, SiteCreate, SiteUpdate};
 use api::users::Secret;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -240,8 +241,7 @@ pub(crate) fn change_replica(step: &mut Step<'_>, vm: VmId, edit: impl FnOnce(&m
 fn update_vm(step: &mut Step<'_>, id: VmId) {
     if let Some(mut vm) = step.state.vm(id).cloned() {
         vm.awaits_site = step.state.replica(id).is_some_and(|it| {
-            let is_owner = matches!(it.role, ReplicaRole::Source | ReplicaRole::Recovered);
-            !(is_owner || ownership::is_resuming(&vm)) || it.sending.held_since.is_some()
+            !(it.is_owner() || ownership::is_resuming(&vm)) || it.sending.held_since.is_some()
         });
         step.put_vm(vm);
     }

@@ -191,9 +191,14 @@ pub(super) fn reprotect(
     selection: &ReplicaSelection,
 ) -> Result<Outcome, Refused> {
     let adjective = "known to be failed over";
-    for vm in protection::select(step.state, site, selection, adjective, |it| {
+    let vms = protection::select(step.state, site, selection, adjective, |it| {
         !is_in_doubt(it)
-    })? {
+    })?;
+    let mut replicas = vms.iter().filter_map(|vm| step.state.replica(*vm));
+    if selection.force && replicas.any(|it| it.receiving.is_unconfirmed) {
+        step.may_destroy("overwriting a standby without a backup")?;
+    }
+    for vm in vms {
         change_replica(step, vm, |it| {
             let is_reversed = matches!(it.role, ReplicaRole::Source | ReplicaRole::Standby);
             it.review

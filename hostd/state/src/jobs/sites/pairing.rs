@@ -10,8 +10,8 @@ use api::client::Fingerprint;
 use api::ids::{BackupTargetId, SiteId, VmId};
 use api::names::{Name, Ref};
 use api::sites::{
-    KEEP_POINTS_MAX, LOCK_HOURS_DEFAULT, LOCK_HOURS_MAX, ProtectionRule, RPO_MINUTES_MAX,
-    ReplicaRole, SITE_ADDRESSES_MAX, SITE_VMS_MAX, SITES_MAX, SiteUpdate,
+    KEEP_POINTS_DEFAULT, KEEP_POINTS_MAX, LOCK_HOURS_DEFAULT, LOCK_HOURS_MAX, ProtectionRule,
+    RPO_MINUTES_MAX, ReplicaRole, SITE_ADDRESSES_MAX, SITE_VMS_MAX, SITES_MAX, SiteUpdate,
 };
 use api::users::Secret;
 
@@ -21,6 +21,7 @@ use crate::jobs::backups::{jobs, reports, targets};
 use crate::records::backups::{Access, Job, Notes, TargetRecord, Work};
 use crate::records::sites::{ReplicaRecord, RunRecord, SiteAccess, SiteRecord, SiteStorage};
 use crate::records::{self, Fault, Outcome, Reason, Refused, State};
+use crate::rules::sites::protection_rule;
 use crate::transitions::Step;
 
 const CODE_VALID_MS: u64 = 3_600_000;
@@ -208,6 +209,7 @@ pub(super) fn update(
     if let Some(rules) = &update.rules {
         site.rules = checked_rules(step.state, &site, rules)?;
     }
+    check_retention(step, &site, update)?;
     if update.addresses.is_some() || update.fingerprint.is_some() {
         let Some(mut peer) = site.peer.take() else {
             return Err(Refused::wrong_phase(
@@ -243,6 +245,28 @@ pub(super) fn update(
     Ok(Outcome::object(id.0))
 }
 
+/// Requires the action `destroy` for settings that make either site delete points sooner. `site`
+/// has the new rules.
+fn check_retention(step: &Step<'_>, site: &SiteRecord, update: &SiteUpdate) -> Result<(), Refused> {
+    let state = &*step.state;
+    if update.lock_hours.is_some_and(|it| it < site.lock_hours) {
+        step.may_destroy("shortening the retention lock")?;
+    }
+    let keeps_fewer = |it: &ReplicaRecord| {
+        let rule = state
+            .vm(it.vm)
+            .and_then(|vm| protection_rule(state, site, vm));
+        it.role == ReplicaRole::Source
+            && rule.is_some_and(|rule| {
+                rule.keep_points.unwrap_or(KEEP_POINTS_DEFAULT) < it.keep_points
+            })
+    };
+    match update.rules.is_some() && records::sites::replicas_of(state, site.id).any(keeps_fewer) {
+        true => step.may_destroy("keeping fewer recovery points"),
+        false => Ok(()),
+    }
+}
+
 /// A paused site counts as unreachable, and stays so until its status has been read again: it may
 /// have taken over VMs meanwhile.
 fn set_paused(step: &mut Step<'_>, site: &mut SiteRecord, is_paused: bool) {
@@ -263,7 +287,7 @@ fn set_paused(step: &mut Step<'_>, site: &mut SiteRecord, is_paused: bool) {
 }
 
 /// The rules with IDs. Clients send back the rules that they have read, so a stored reference to a
-/// deleted object is dropped, whereas a new one is refused.
+/// deleted object is dropped unless its VM may return, whereas a new one is refused.
 fn checked_rules(
     state: &State,
     site: &SiteRecord,
@@ -279,7 +303,11 @@ fn checked_rules(
         check_range("keep_points", rule.keep_points, 1..=KEEP_POINTS_MAX)?;
         for reference in std::mem::take(&mut rule.vms) {
             let vm = match (state.vms.find_anywhere(&reference), is_stored(&reference)) {
-                (None, true) => continue,
+                (None, true) => {
+                    let may_return = matches!(reference, Ref::Id(id) if state.may_return(id));
+                    rule.vms.extend(may_return.then_some(reference));
+                    continue;
+                }
                 (None, false) => return Err(Refused::not_found("VM", reference)),
                 (Some(vm), true) => vm,
                 (Some(vm), false) => {
@@ -326,6 +354,9 @@ fn check_single_site(state: &State, site: SiteId, vm: VmId, name: &Name) -> Resu
 pub(super) fn delete(step: &mut Step<'_>, id: SiteId) -> Result<Outcome, Refused> {
     let site = get(step.state, id)?;
     check_unused(step.state, &site)?;
+    if (step.state.backups()).any(|it| it.target == site.inbound && it.stored.is_some()) {
+        step.may_destroy(format!("discarding the points from site `{}`", site.name))?;
+    }
     step.atomically(|step| remove(step, &site))?;
     Ok(Outcome::object(id.0))
 }
@@ -420,6 +451,7 @@ fn remove_records(step: &mut Step<'_>, site: &SiteRecord) {
         step.state.sites.replicas.remove(&vm);
         update_vm(step, vm);
     }
+    step.state.sites.parked.retain(|_, it| it.site != site.id);
     let plans = step.state.recovery_plans().filter(|it| it.site == site.id);
     for plan in plans.map(|it| it.id).collect::<Vec<_>>() {
         step.state.sites.plans.remove(plan.0);

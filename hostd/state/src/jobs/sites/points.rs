@@ -11,7 +11,7 @@ use api::sites::ReplicaRole;
 use api::units::Millis;
 use uuid::Uuid;
 
-use super::{change_replica, exchange, following, fresh_id, mapping, standby};
+use super::{change_replica, exchange, following, fresh_id, mapping, parking, standby};
 use crate::jobs::backups::{catalog, jobs};
 use crate::records::backups::{BackupRecord, Contents, Job, Stored, Work};
 use crate::records::sites::{PointRecord, PointStatus, ReplicaRecord, SiteRecord, SiteStorage};
@@ -154,6 +154,7 @@ pub(super) fn accept(
         step.state.backups.catalog.put(entry);
     });
     let received_steady = steady_time(step.state);
+    parking::save_standby(step, vm);
     change_replica(step, vm, |it| {
         it.receiving.points.push(PointRecord {
             backup,
@@ -259,6 +260,15 @@ pub(super) fn protect_seed(step: &mut Step<'_>, replica: &ReplicaRecord) {
     }
 }
 
+/// Keeps the points of a VM whose record has ended, for as long as the trash would.
+pub(super) fn spare_all(step: &mut Step<'_>, replica: &ReplicaRecord) {
+    if step.state.has(Feature::Trash) {
+        for point in &replica.receiving.points {
+            backups::spare(step, point.backup, 0);
+        }
+    }
+}
+
 /// The points that are not known to be damaged, newest first.
 fn intact(state: &State, points: &[PointRecord]) -> impl Iterator<Item = BackupId> {
     let points = points.iter().rev().map(|it| it.backup);
@@ -322,7 +332,8 @@ fn check_admissible(
     let limit = if replica.receiving.points.len() >= POINTS_MAX {
         format!("the VM has reached the limit of {POINTS_MAX} points")
     } else if state.backups.catalog.len() >= CATALOG_SHARE {
-        format!("the backup catalog admits no points beyond {CATALOG_SHARE} entries")
+        let trash = state.trashed_backups_note(None);
+        format!("the backup catalog admits no points beyond {CATALOG_SHARE} entries{trash}")
     } else if points.map(|it| it.contents_bytes).sum::<usize>() >= SITE_CONTENTS_BYTES_MAX {
         "the VM settings in the site's points have reached their size limit".to_owned()
     } else {
@@ -427,11 +438,14 @@ fn expired(state: &State, site: &SiteRecord, now: Millis) -> Vec<BackupId> {
         ReplicaRole::Standby => it.receiving.current_points().is_empty(),
         role => role == ReplicaRole::Saving,
     };
-    let expired = state.backups().filter(|it| {
+    let expired = state.live_backups().filter(|it| {
         it.target == site.inbound
             && it.stored.is_some()
             && !it.protected
             && !kept.contains(&it.id)
+            && !state.is_spared(it)
+            && !state.is_trashed(it.id.0)
+            && !state.is_trashed(it.vm.0)
             && !state.replica(it.vm).is_some_and(needs_seed)
             && state.job_of_backup(it.id).is_none()
             && !state.run_uses_point(it.id)

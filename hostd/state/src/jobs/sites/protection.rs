@@ -5,7 +5,7 @@ use api::names::{Name, Ref};
 use api::sites::{KEEP_POINTS_DEFAULT, RPO_MINUTES_DEFAULT, ReplicaRole, ReplicaSelection};
 
 use super::exchange::paired;
-use super::{change_replica, fresh_id, sending, update_vm};
+use super::{change_replica, fresh_id, points, sending, update_vm};
 use crate::records::sites::{ReplicaRecord, SiteRecord, replicas_of};
 use crate::records::{Outcome, Refused, State};
 use crate::rules::sites::{due_site, has_group, is_full, protection_rule};
@@ -16,7 +16,10 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     let state = &*step.state;
     let obsolete = state.replicas().filter(|it| is_obsolete(state, it));
     for vm in obsolete.map(|it| it.vm).collect::<Vec<_>>() {
-        remove(step, vm);
+        // Removing a tag is enough to end the replication.
+        if let Some(replica) = remove(step, vm).filter(|_| step.state.vm(vm).is_some()) {
+            points::spare_all(step, &replica);
+        }
     }
     let state = &*step.state;
     let new =
@@ -68,11 +71,12 @@ fn add(step: &mut Step<'_>, vm: VmId, name: Name, site: SiteId) {
     update_vm(step, vm);
 }
 
-fn remove(step: &mut Step<'_>, vm: VmId) {
+pub(super) fn remove(step: &mut Step<'_>, vm: VmId) -> Option<ReplicaRecord> {
     sending::cancel_job(step, vm);
     sending::forget_parent(step, vm);
-    step.state.sites.replicas.remove(&vm);
+    let replica = step.state.sites.replicas.remove(&vm);
     update_vm(step, vm);
+    replica
 }
 
 pub(super) fn release(
@@ -84,6 +88,12 @@ pub(super) fn release(
     let vms = select(step.state, id, selection, "replicated", |_| true)?;
     for replica in vms.iter().filter_map(|vm| step.state.replica(*vm)) {
         check_release(step.state, &site, replica, selection.force)?;
+        let has_standby =
+            replica.role == ReplicaRole::Standby && step.state.vm(replica.vm).is_some();
+        if has_standby || !replica.receiving.points.is_empty() {
+            let name = step.state.replica_name(replica);
+            step.may_destroy(format!("deleting the recovery points of VM `{name}`"))?;
+        }
     }
     for vm in vms {
         site.rules.retain_mut(|rule| {
@@ -94,7 +104,7 @@ pub(super) fn release(
             true => change_replica(step, vm, |it| {
                 (it.receiving.is_released, it.failed_at) = (true, None);
             }),
-            false => remove(step, vm),
+            false => drop(remove(step, vm)),
         }
     }
     if step.state.site(id) != Some(&site) {

@@ -164,6 +164,7 @@ pub(super) fn read_answer(step: &mut Step<'_>, vm: VmId) {
             change_replica(step, vm, |it| {
                 it.sending.confirmed = it.sending.offered.clone()
             });
+            step.state.sites.rewound.remove(&vm);
         }
         return;
     }

@@ -137,11 +137,11 @@ impl State {
     }
 
     /// The backups that users manage: those on their own targets, and those on a site's target
-    /// that never expire.
+    /// that are exempt from expiry.
     pub fn listed_backups(&self) -> impl Iterator<Item = &BackupRecord> {
-        self.backups().filter(|backup| {
+        self.live_backups().filter(|backup| {
             let saved = self.replica(backup.vm).and_then(|it| it.saved_backup);
-            let is_kept = backup.protected || saved == Some(backup.id);
+            let is_kept = backup.protected || saved == Some(backup.id) || self.is_spared(backup);
             self.site_of_target(backup.target).is_none() || (is_kept && backup.stored.is_some())
         })
     }

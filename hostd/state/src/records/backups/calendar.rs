@@ -88,17 +88,21 @@ pub(crate) fn is_too_far_ahead(
     run: Millis,
     now: Millis,
 ) -> bool {
-    let period = match timing {
-        BackupTiming::Interval { minutes } => i64::from(*minutes),
-        BackupTiming::Daily { weekdays, .. } if weekdays.is_empty() => DAY_MINUTES,
-        BackupTiming::Daily { .. } => 7 * DAY_MINUTES,
-    };
     let shift = if time.is_fixed() {
         0
     } else {
         SHIFT_MINUTES_MAX
     };
-    minutes(run) - minutes(now) > period + shift + CLOCK_SLACK_MINUTES
+    minutes(run) - minutes(now) > period_minutes(timing) + shift + CLOCK_SLACK_MINUTES
+}
+
+/// The longest time between two runs.
+pub(crate) fn period_minutes(timing: &BackupTiming) -> i64 {
+    match timing {
+        BackupTiming::Interval { minutes } => i64::from(*minutes),
+        BackupTiming::Daily { weekdays, .. } if weekdays.is_empty() => DAY_MINUTES,
+        BackupTiming::Daily { .. } => 7 * DAY_MINUTES,
+    }
 }
 
 /// Whether to keep each backup, given the backups' times from the last one made to the first. The

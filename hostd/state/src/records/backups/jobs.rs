@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use super::{Access, BackupRecord};
 use crate::records::vms::seeds::NicNames;
+use crate::records::vms::snapshots::Undo;
 use crate::records::{State, VolumeRecord};
 
 /// Each test takes the memory and the storage of the VM that was backed up.
@@ -184,6 +185,12 @@ pub struct Restore {
     /// The VM's current volume that corresponds to each disk, if there is one.
     pub(crate) replaces: Vec<Option<VolumeId>>,
     pub(crate) delete_replaced: bool,
+    /// That deletion goes to the trash.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) uses_trash: bool,
+    /// Absent unless the restore was to keep an undo point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) undo: Option<Undo>,
 }
 
 impl Restore {

@@ -52,6 +52,9 @@ pub(crate) struct Tables {
     /// By the ID of a VM or backup.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) history: BTreeMap<uuid::Uuid, Remembered>,
+    /// The VMs that no longer exist, but have backups.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) former_vms: BTreeMap<VmId, FormerVm>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) configuration: Option<ConfigurationSchedule>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -111,6 +114,9 @@ pub struct BackupRecord {
     /// The [`State::steady_time`] from which an age limit counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ages_from: Option<Millis>,
+    /// The steady time before which no retention rule deletes the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) spared_until: Option<Millis>,
     /// The networks that were renamed after the backup, each with the name that the backup has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub renamed_networks: Vec<(Name, NetworkId)>,
@@ -200,6 +206,15 @@ pub(crate) struct Remembered {
     pub(crate) networks: Vec<(Name, NetworkId)>,
 }
 
+/// What a restore under a VM's former ID needs besides the backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FormerVm {
+    pub(crate) generation: u64,
+    /// The VMs that started after it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) dependents: Vec<VmId>,
+}
+
 /// The state of a backup's protection mark.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -243,11 +258,23 @@ impl State {
 
     /// The backup from which the next backup of a VM to a target takes unchanged blocks. There is
     /// none if the newest backup is damaged, because older backups may share the damaged data.
+    /// A backup in the trash still has its snapshot and the last checkpoint, so it counts.
     pub fn backup_parent(&self, vm: VmId, target: BackupTargetId) -> Option<&Stored> {
         let own = (self.backups()).filter(|it| (it.vm, it.target) == (vm, target));
         let tracked = own.filter(|it| it.stored.as_ref().is_some_and(|it| it.checkpoint.is_some()));
         let newest = tracked.max_by_key(|it| it.order())?;
         newest.stored.as_ref().filter(|_| newest.is_intact())
+    }
+
+    /// Whether retention has to leave a backup alone for now.
+    pub(crate) fn is_spared(&self, backup: &BackupRecord) -> bool {
+        (backup.spared_until).is_some_and(|it| self.steady_time() < it)
+    }
+
+    /// Whether a VM is in the trash, or can be restored from a backup under its ID.
+    pub(crate) fn may_return(&self, vm: Uuid) -> bool {
+        self.vms.is_trashed(vm)
+            || (self.vms.get(vm).is_none() && self.backups.former_vms.contains_key(&VmId(vm)))
     }
 
     /// Whether a scan may point a backup's entry at another snapshot that has these contents.

@@ -110,7 +110,8 @@ impl State {
     /// A backup target as the API shows it.
     pub fn backup_target_view(&self, target: &TargetRecord) -> BackupTarget {
         let jobs = self.backup_jobs().filter(|job| job.target == target.id);
-        let complete = (self.backups()).filter(|it| it.target == target.id && it.stored.is_some());
+        let complete =
+            (self.live_backups()).filter(|it| it.target == target.id && it.stored.is_some());
         BackupTarget {
             id: target.id,
             name: target.name.clone(),

@@ -81,6 +81,18 @@ pub struct PoolRecord {
     /// When a move last left an outdated copy of a volume in this pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vacated_at: Option<Millis>,
+    /// The deletion that waits until the pool's trash is purged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal: Option<PendingRemoval>,
+}
+
+/// A request to delete a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingRemoval {
+    /// Its task.
+    pub task: TaskId,
+    /// Whether the cluster forgets the volumes of a datastore, instead of requiring that it is empty.
+    pub detach: bool,
 }
 
 impl PoolRecord {
@@ -91,6 +103,7 @@ impl PoolRecord {
         let tasks = disks.filter_map(|disk| disk.task).chain(self.task);
         let tasks = tasks.chain(self.disk_change.as_ref().map(|it| it.task));
         let tasks = tasks.chain(self.evacuation.as_ref().map(|it| it.status.task));
+        let tasks = tasks.chain(self.removal.map(|it| it.task));
         tasks.chain(layout.and_then(|it| it.recovery)).gather()
     }
 

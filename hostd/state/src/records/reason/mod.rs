@@ -77,6 +77,8 @@ reasons! {
 
     SoleImages = "sole_images", InUse, AfterRepair,
         "repeat the request, which copies them to another host, or delete them";
+    TrashedSnapshots = "trashed_snapshots", InUse, AfterRepair,
+        "purge that VM, or restore it and delete its snapshots";
 
     EvacuationCancelled = "evacuation_cancelled", WrongPhase, Never,
         "evacuate the pool again to move the remaining volumes",

@@ -201,6 +201,11 @@ impl ReplicaRecord {
         self.key == self.vm
     }
 
+    /// Whether this site may run the VM.
+    pub(crate) fn is_owner(&self) -> bool {
+        matches!(self.role, ReplicaRole::Source | ReplicaRole::Recovered)
+    }
+
     /// Whether the other site has deleted the VM, or no longer replicates it.
     pub(crate) fn is_orphan(&self) -> bool {
         self.peer.is_none()
@@ -389,6 +394,12 @@ pub struct RunRecord {
 pub(crate) struct Tables {
     pub(crate) paired: Table<SiteRecord>,
     pub(crate) replicas: BTreeMap<VmId, ReplicaRecord>,
+    /// The records of deleted VMs that may return.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) parked: BTreeMap<VmId, ReplicaRecord>,
+    /// The VMs that were restored under their former IDs, until another site has accepted a point.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) rewound: BTreeSet<VmId>,
     pub(crate) plans: Table<PlanRecord>,
     /// How many IDs [`fresh_id`](crate::jobs::sites::fresh_id) has returned.
     pub(crate) ids: u64,

@@ -62,6 +62,10 @@ pub struct ReplicaStatus {
     pub is_up: bool,
     /// Whether a transfer is queued or running.
     pub is_sending: bool,
+    /// The source was restored from a backup, so its standby can have newer data than the offered
+    /// point. Never sent to a site below level 8.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rewound: bool,
     /// The point that a source offers, that a standby has accepted, or from which a VM was
     /// recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]

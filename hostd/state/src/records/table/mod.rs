@@ -1,4 +1,6 @@
 //! A table of records, found by ID and by a name that is unique within the record's project.
+//!
+//! A record in the trash has given up its name, and only `get` and `iter` return it.
 
 mod ownership;
 mod reads;
@@ -95,7 +97,7 @@ impl<R: Record> Table<R> {
     pub fn find(&self, reference: &Ref) -> Option<&R> {
         let in_scope = |record: &&R| self.in_scope(record.id());
         match reference {
-            Ref::Id(id) => self.get(*id).filter(in_scope),
+            Ref::Id(id) => self.get_live(*id).filter(in_scope),
             Ref::Name(name) => {
                 (self.named(name).filter(in_scope)).or_else(|| self.shared_named(name))
             }
@@ -108,10 +110,19 @@ impl<R: Record> Table<R> {
         self.records.values().map(Arc::as_ref)
     }
 
-    /// The records of one project, or all records, in the order of their IDs.
+    /// The records outside the trash, in the order of their IDs.
+    pub fn live(&self) -> impl DoubleEndedIterator<Item = &R> {
+        self.iter().filter(|it| !self.is_trashed(it.id()))
+    }
+
+    fn get_live(&self, id: Uuid) -> Option<&R> {
+        self.get(id).filter(|_| !self.is_trashed(id))
+    }
+
+    /// The live records of one project, or of all, in the order of their IDs.
     pub(crate) fn iter_in(&self, project: Option<ProjectId>) -> Box<dyn Iterator<Item = &R> + '_> {
         match project {
-            None => Box::new(self.iter()),
+            None => Box::new(self.live()),
             Some(_) => Box::new(self.ids(project).filter_map(|id| self.get(*id))),
         }
     }
@@ -148,6 +159,7 @@ impl<R: Record> Table<R> {
         let (project, name) = (self.project(id), record.name().clone());
         if let Some(old) = self.records.insert(id, Arc::new(record))
             && *old.name() != name
+            && !self.is_trashed(id)
         {
             self.unindex(project, old.name());
         }
@@ -159,7 +171,9 @@ impl<R: Record> Table<R> {
         let old = self.records.remove(&id)?;
         self.writes.count();
         let project = self.ownership.projects.remove(&id);
-        self.unindex(project.unwrap_or_default(), old.name());
+        if !self.ownership.trashed.remove(&id) {
+            self.unindex(project.unwrap_or_default(), old.name());
+        }
         self.ownership.shared.remove(&id);
         self.removed.extend(project.map(|project| (id, project)));
         Some(old)
@@ -173,7 +187,9 @@ impl<R: Record> Table<R> {
         };
         let names: usize = self.names.values().map(BTreeMap::len).sum();
         let members: usize = self.members.values().map(BTreeSet::len).sum();
-        names == self.records.len() && members == names && self.iter().all(is_indexed)
+        names + self.ownership.trashed.len() == self.records.len()
+            && members == names
+            && self.live().all(is_indexed)
     }
 }
 
@@ -225,7 +241,9 @@ impl<'de, R: Record + Deserialize<'de>> Deserialize<'de> for Table<R> {
         };
         for record in stored.records {
             let namesake = table.named_in(table.project(record.id()), record.name());
-            if namesake.is_some() || table.get(record.id()).is_some() {
+            if (namesake.is_some() && !table.is_trashed(record.id()))
+                || table.get(record.id()).is_some()
+            {
                 return Err(serde::de::Error::custom("duplicate record name or ID"));
             }
             table.put(record);

@@ -11,12 +11,14 @@ use uuid::Uuid;
 use super::Record;
 use crate::records::Table;
 
-/// The stored part of ownership. It is empty until projects or sharing are used.
+/// The stored part of ownership. It is empty until projects, sharing or the trash are used.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ownership {
     /// Records that are not listed belong to the default project.
     pub(super) projects: BTreeMap<Uuid, ProjectId>,
     pub(super) shared: BTreeSet<Uuid>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) trashed: BTreeSet<Uuid>,
 }
 
 /// The records that the current command can reference, apart from shared records.
@@ -43,6 +45,15 @@ impl<R: Record> Table<R> {
         self.ownership.shared.contains(&id)
     }
 
+    /// Whether the record is in the trash.
+    pub fn is_trashed(&self, id: Uuid) -> bool {
+        self.ownership.trashed.contains(&id)
+    }
+
+    pub(crate) fn trashed_len(&self) -> usize {
+        self.ownership.trashed.len()
+    }
+
     /// Finds a record by its name in a project.
     pub fn named_in(&self, project: ProjectId, name: &Name) -> Option<&R> {
         self.get(*self.names.get(&project)?.get(name)?)
@@ -63,13 +74,13 @@ impl<R: Record> Table<R> {
     /// Like [`Self::find`], but also accepts any ID and the names of the default project.
     pub(crate) fn find_anywhere(&self, reference: &Ref) -> Option<&R> {
         self.find(reference).or_else(|| match reference {
-            Ref::Id(id) => self.get(*id),
+            Ref::Id(id) => self.get_live(*id),
             Ref::Name(name) => self.named_in(ProjectId::DEFAULT, name),
         })
     }
 
     pub(super) fn shared_named(&self, name: &Name) -> Option<&R> {
-        let mut shared = self.ownership.shared.iter().filter_map(|id| self.get(*id));
+        let mut shared = (self.ownership.shared.iter()).filter_map(|id| self.get_live(*id));
         shared.find(|record| record.name() == name)
     }
 
@@ -78,8 +89,10 @@ impl<R: Record> Table<R> {
     }
 
     pub(super) fn index(&mut self, id: Uuid, project: ProjectId, name: Name) {
-        self.names.entry(project).or_default().insert(name, id);
-        self.members.entry(project).or_default().insert(id);
+        if !self.is_trashed(id) {
+            self.names.entry(project).or_default().insert(name, id);
+            self.members.entry(project).or_default().insert(id);
+        }
         match project.is_default() {
             true => self.ownership.projects.remove(&id),
             false => self.ownership.projects.insert(id, project),
@@ -108,12 +121,14 @@ pub(crate) trait Owned {
     fn is_foreign(&self, id: Uuid) -> bool;
     fn id_named(&self, project: ProjectId, name: &Name) -> Option<Uuid>;
     fn shared_id_named(&self, name: &Name) -> Option<Uuid>;
-    /// The IDs of one project's records, or of all, in ascending order.
+    /// The IDs of one project's live records, or of all, in ascending order.
     fn ids(&self, project: Option<ProjectId>) -> Box<dyn ExactSizeIterator<Item = &Uuid> + '_>;
-    /// The projects that own at least one record.
+    /// The projects that own at least one live record.
     fn owners(&self) -> Vec<ProjectId>;
     fn set_scope(&mut self, scope: Option<Scope>);
     fn set_shared(&mut self, id: Uuid, shared: bool);
+    /// Hides a record, or returns it to a project in which its name is free.
+    fn set_trashed(&mut self, id: Uuid, trashed: bool);
     /// Moves a record to a project in which its name is free.
     fn transfer(&mut self, id: Uuid, to: ProjectId);
     /// The records that were removed from projects other than the default since the last call.
@@ -143,7 +158,11 @@ impl<R: Record> Owned for Table<R> {
 
     fn ids(&self, project: Option<ProjectId>) -> Box<dyn ExactSizeIterator<Item = &Uuid> + '_> {
         match project.map(|project| self.members.get(&project)) {
-            None => Box::new(self.records.keys()),
+            None if self.ownership.trashed.is_empty() => Box::new(self.records.keys()),
+            None => {
+                let live = self.records.keys().filter(|id| !self.is_trashed(**id));
+                Box::new(Vec::from_iter(live).into_iter())
+            }
             Some(Some(members)) => Box::new(members.iter()),
             Some(None) => Box::new(std::iter::empty()),
         }
@@ -164,9 +183,23 @@ impl<R: Record> Owned for Table<R> {
         };
     }
 
+    fn set_trashed(&mut self, id: Uuid, trashed: bool) {
+        let Some(name) = self.get(id).map(|record| record.name().clone()) else {
+            return;
+        };
+        self.writes.count();
+        if trashed && self.ownership.trashed.insert(id) {
+            self.unindex(self.project(id), &name);
+        } else if !trashed && self.ownership.trashed.remove(&id) {
+            self.index(id, self.project(id), name);
+        }
+    }
+
     fn transfer(&mut self, id: Uuid, to: ProjectId) {
         if let Some(name) = self.get(id).map(|record| record.name().clone()) {
-            self.unindex(self.project(id), &name);
+            if !self.is_trashed(id) {
+                self.unindex(self.project(id), &name);
+            }
             self.index(id, to, name);
         }
     }

@@ -65,10 +65,20 @@ impl Snapshots {
         self.taken.iter().find(|snapshot| snapshot.name == *name)
     }
 
-    /// The oldest snapshot that a user can still delete.
+    /// The oldest snapshot that a user can still delete, apart from undo points that expire.
     pub fn oldest(&self) -> Option<&SnapshotRecord> {
         let kept = self.taken.iter().filter(|it| !it.hidden && !it.dropped);
-        kept.min_by_key(|it| it.taken_at)
+        (kept.filter(|it| !it.is_expiring_undo_point())).min_by_key(|it| it.taken_at)
+    }
+
+    /// The undo points, oldest first.
+    pub(crate) fn undo_points(&self) -> impl Iterator<Item = &SnapshotRecord> + Clone {
+        self.taken.iter().filter(|it| it.is_undo_point())
+    }
+
+    /// The snapshots that users and schedules have taken, including hidden ones.
+    pub(crate) fn ordinary(&self) -> impl Iterator<Item = &SnapshotRecord> {
+        self.taken.iter().filter(|it| !it.undo)
     }
 
     /// Records that a volume has moved without its snapshots. They are unusable from now on, and
@@ -101,6 +111,7 @@ impl Snapshots {
             description: snapshot.description.clone(),
             expires_at: snapshot.lifetime.expiry.map(|it| it.date),
             schedule: snapshot.lifetime.schedule,
+            undo: snapshot.is_undo_point(),
         };
         // With no other snapshot left to delete, hidden ones would never be merged.
         let lists_all = self.taken.iter().all(|it| it.hidden);
@@ -177,9 +188,29 @@ pub struct SnapshotRecord {
     /// What may delete the snapshot without a request.
     #[serde(default, skip_serializing_if = "api::vms::is_default")]
     pub lifetime: Lifetime,
+    /// It was taken before a revert or a restore in place.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) undo: bool,
+    /// Those of `disks` that were not attached. Only an undo point has any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) detached: Vec<VolumeId>,
 }
 
 impl SnapshotRecord {
+    /// Whether it keeps the state that a revert or a restore in place has replaced.
+    pub fn is_undo_point(&self) -> bool {
+        self.undo && !self.hidden && !self.deleting
+    }
+
+    pub(crate) fn is_expiring_undo_point(&self) -> bool {
+        self.is_undo_point() && self.lifetime.expiry.is_some()
+    }
+
+    /// Whether the volume is a disk of the VM after a revert.
+    pub(crate) fn attaches(&self, volume: VolumeId) -> bool {
+        self.includes(volume) && !self.detached.contains(&volume)
+    }
+
     pub(crate) fn includes(&self, volume: VolumeId) -> bool {
         self.disks.iter().any(|disk| disk.volume == volume)
     }
@@ -238,6 +269,66 @@ pub struct SnapshotWork {
     /// What may delete the snapshot without a request.
     #[serde(default, skip_serializing_if = "api::vms::is_default")]
     pub lifetime: Lifetime,
+    /// The snapshot to take is an undo point.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_undo_point: bool,
+    /// The detached volumes that the undo point includes, because the revert overwrites them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) detached: Vec<VolumeId>,
+    /// The undo point that has to be taken before the revert. Its `task` only identifies the
+    /// host's reports, so that a repeated one cannot be mistaken for the end of the revert.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) first: Option<Box<SnapshotWork>>,
+    /// Absent unless the revert was to keep an undo point.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) undo: Option<Undo>,
+}
+
+impl SnapshotWork {
+    pub(crate) fn new(task: TaskId, act: SnapshotAct, name: Name, number: u32) -> Self {
+        Self {
+            task,
+            act,
+            name,
+            number,
+            ran: false,
+            state: None,
+            skip_freeze: false,
+            planned: None,
+            temporary: false,
+            firmware_files: 0,
+            description: String::new(),
+            lifetime: Lifetime::default(),
+            is_undo_point: false,
+            detached: Vec::new(),
+            first: None,
+            undo: None,
+        }
+    }
+
+    /// The part that the host has to do now.
+    pub fn stage(&self) -> &Self {
+        self.first.as_deref().unwrap_or(self)
+    }
+
+    /// The volumes that a new snapshot of `vm` includes.
+    pub fn volumes_to_take(&self, vm: &VmRecord) -> Vec<VolumeId> {
+        written(vm).chain(self.detached.iter().copied()).collect()
+    }
+}
+
+/// What a revert or a restore in place does with the state that it replaces.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Undo {
+    Kept {
+        /// The number of the undo point.
+        point: u32,
+        /// The number of an older one, which makes room when the operation has succeeded.
+        evicts: Option<u32>,
+    },
+    /// No undo point can be taken, for this reason.
+    Impossible(String),
 }
 
 impl VmRecord {

@@ -168,11 +168,6 @@ impl VolumeRecord {
         self.from_image.filter(|_| self.cloning == Cloning::Linked)
     }
 
-    /// It is on that host's own disk, and goes with it.
-    pub fn is_bound_to(&self, host: HostId) -> bool {
-        self.pool.is_none() && self.host == host
-    }
-
     /// It was on a disk that is lost. Another host has what there is to say of it.
     pub(crate) fn lost(self, heir: HostId, since: Millis) -> Self {
         Self {

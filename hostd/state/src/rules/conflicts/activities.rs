@@ -46,6 +46,7 @@ activities! {
     Suspended: WrongPhase, "VM `{}` is suspended",
         "resume the VM first, or power it off to discard its saved state";
     Deleting: WrongPhase, "VM `{}` is being deleted", STOP;
+    Trashed: NotFound, "VM `{}` is in the trash", "restore it with `lqx trash restore`";
     ShuttingDown: WrongPhase, "VM `{}` is already stopping", "wait, or power off the VM";
     PoweringOff: WrongPhase, "VM `{}` is already being powered off", WAIT;
     Reconfiguration: WrongPhase, "VM `{}` is being reconfigured", WAIT;
@@ -137,6 +138,7 @@ impl Object for VmRecord {
             Activity::Suspending => phase == VmPhase::Suspending,
             Activity::Suspended => phase == VmPhase::Suspended,
             Activity::Deleting => phase == VmPhase::Deleting,
+            Activity::Trashed => state.vms.is_trashed(id.0),
             Activity::ShuttingDown => phase == VmPhase::Stopping && !self.restart_after_stop,
             Activity::PoweringOff => phase == VmPhase::Stopping && self.stop? == StopMode::Kill,
             Activity::Reconfiguration => self.applying.is_some(),

@@ -38,7 +38,7 @@ operations! {
     Start "Start or resume a VM":
         REVERTING, SUSPENDING, STARTED, RELOCATING, COPYING, UNCHECKED;
     Boot "Any start, including automatic starts":
-        REVERTING, SUSPENDING, STARTED, REPLICA, FAILED_OVER, RESTORING;
+        TRASHED, REVERTING, SUSPENDING, STARTED, REPLICA, FAILED_OVER, RESTORING;
     Continue "Resume a VM after a snapshot or revert": COPYING, UNCHECKED;
     Launch "Launch the process of a starting VM": COPYING.waits();
     Stop "Shut down a VM":
@@ -66,7 +66,7 @@ operations! {
     Reorder "Remove, reorder or write-protect disks": FILLING;
 
     Snapshot "Take a snapshot":
-        FILLING, COPYING, SUSPENDING, CHANGING, BUSY, PLUGGING, UNCHECKED, NOT_READY;
+        TRASHED, FILLING, COPYING, SUSPENDING, CHANGING, BUSY, PLUGGING, UNCHECKED, NOT_READY;
     Revert "Revert to a snapshot":
         ON.before(LiveStorage), SAVED.before(LiveStorage),
         SUSPENDING, CHANGING, BUSY, PLUGGING, COPYING, UNCHECKED, RESIZING;
@@ -136,7 +136,7 @@ operations! {
             .before(WholeSnapshots);
     BeginRestore "Request a restore in place": refuse(&[BackupJob], "The backup reads the disks");
     AttachBackup "Attach a disk of a backup": SAVED, CHANGING, BUSY, RESTORING;
-    Replicate "Send a recovery point": RESTORING.waits(), FILLING.waits();
+    Replicate "Send a recovery point": TRASHED.waits(), RESTORING.waits(), FILLING.waits();
     Refresh "Update a standby": ON, SAVED, BUSY, COPYING, UNCHECKED, MOVING, RESIZING;
     Register "Register a VM from a pool": ON, SAVED, BUSY, COPYING, FILLING, UNCHECKED;
     EndCopy "Accept a volume of a rolled-back import": UNCHECKED;
@@ -151,6 +151,7 @@ operations! {
 }
 
 const OFF: Rule = refuse(&[Stopped, Failed, Deleting], "It needs a running guest").hint(START);
+const TRASHED: Rule = refuse(&[Trashed], "The VM must be restored first");
 const DISMISSED: Rule =
     proceed(&[Failed], "The VM is marked as stopped").since(Feature::PowerRequests);
 const ALREADY_OFF: Rule = refuse(&[Stopped], OFF.reason)

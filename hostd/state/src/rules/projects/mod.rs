@@ -6,4 +6,4 @@ pub(crate) mod restrictions;
 
 pub use self::ownership::OwnedObject;
 pub(crate) use self::ownership::{check_references, label_changes};
-pub(crate) use self::quota::{check as check_quota, check_room};
+pub(crate) use self::quota::{check as check_quota, check_room, check_trash_allowance};

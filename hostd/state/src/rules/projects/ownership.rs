@@ -107,6 +107,7 @@ impl State {
     pub(crate) fn mention(&self, kind: ObjectKind, id: Uuid) -> String {
         let (table, noun) = (self.owned(kind), kind.noun());
         match table.entry(id).filter(|_| !table.is_foreign(id)) {
+            Some((_, name)) if self.is_trashed(id) => format!("{noun} `{name}` in the trash"),
             Some((_, name)) => format!("{noun} `{name}`"),
             None => format!("another project's {noun}"),
         }
@@ -192,7 +193,8 @@ pub(crate) fn check_references(state: &State) -> Result<(), Refused> {
     if state.projects.is_empty() {
         return Ok(());
     }
-    let find = |object: ObjectId| state.object(object.kind, object.id);
+    // The references of an object in the trash are checked at its restore.
+    let find = |it: ObjectId| (state.object(it.kind, it.id)).filter(|_| !state.is_trashed(it.id));
     let describe = |kind: ObjectKind, object: OwnedObject<'_>| {
         let project = state.project(object.project).map(|it| it.name.as_str());
         let (noun, project) = (kind.noun(), project.unwrap_or_default());

@@ -39,7 +39,10 @@ impl State {
             let size = volume.size.max(volume.growing_to.unwrap_or(volume.size));
             store(self.volumes.project(volume.id.0), size.0);
         }
-        for image in self.images().filter(|it| it.phase != ImagePhase::Deleting) {
+        for image in self
+            .live_images()
+            .filter(|it| it.phase != ImagePhase::Deleting)
+        {
             let mib = image.size_bytes.div_ceil(1 << 20);
             store(self.images.project(image.id.0), mib);
         }
@@ -52,11 +55,24 @@ impl State {
             let usage = all.entry(project).or_default();
             usage.storage_mib = usage.storage_mib.saturating_sub(mib);
         }
+        for (project, mib) in self.trashed_sizes() {
+            let usage = all.entry(project).or_default();
+            usage.trash_mib = usage.trash_mib.saturating_add(mib);
+        }
         for floating in self.floating_ips().values() {
             let project = self.routers().project(floating.router.0);
             all.entry(project).or_default().floating_ips += 1;
         }
         all
+    }
+
+    /// The project and the size in MiB of each volume and image that can be restored.
+    fn trashed_sizes(&self) -> impl Iterator<Item = (ProjectId, u64)> {
+        self.trash_entries().filter_map(|(id, _)| {
+            let image = || Some(self.images.get(id)?.size_bytes.div_ceil(1 << 20));
+            let mib = self.volumes.get(id).map(|it| it.size.0).or_else(image)?;
+            Some((self.project_of(id)?, mib))
+        })
     }
 }
 
@@ -99,6 +115,36 @@ pub(crate) fn check(before: &State, after: &State, id: ProjectId) -> Result<(), 
         return Ok(());
     };
     compare(project, used(before, id), used(after, id))
+}
+
+/// Refuses a deletion that raises the size of a project's trash to more than its storage quota.
+/// Purging older entries instead would let anybody destroy the trash by filling it.
+pub(crate) fn check_trash_allowance(
+    before: &State,
+    after: &State,
+    id: ProjectId,
+) -> Result<(), Refused> {
+    let project = after.project(id);
+    let Some((name, limit)) = project.and_then(|it| Some((&it.name, it.quota.storage_mib?.0)))
+    else {
+        return Ok(());
+    };
+    let [old, new] = [before, after].map(|state| {
+        let own = state.trashed_sizes().filter(|it| it.0 == id);
+        own.map(|it| it.1).fold(0, u64::saturating_add)
+    });
+    if new <= old.max(limit) {
+        return Ok(());
+    }
+    Err(Refused::exhausted(
+        format!(
+            "the trash of project `{name}` has an allowance of {limit} MiB; it holds {old}, and \
+             the deletion needs {} more",
+            new - old
+        ),
+        "wait until entries expire, or ask an administrator to empty the trash, to delete with \
+         `--purge` or to raise the storage quota",
+    ))
 }
 
 /// Refuses unless a project's quota has room for `more`.

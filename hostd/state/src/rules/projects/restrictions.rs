@@ -30,7 +30,8 @@ impl Restrictions {
     ) -> Result<(), Refused> {
         let changed = changes.iter().filter(|change| change.noun == Noun::Vm);
         let mut vms = changed.filter_map(|change| after.vm(VmId(change.id)));
-        vms.try_for_each(|vm| self.check_vm(after, before.vm(vm.id), vm))
+        let old = |id| before.former_vm(id).or(before.vm(id));
+        vms.try_for_each(|vm| self.check_vm(after, old(vm.id), vm))
     }
 
     /// Commands whose change to a VM takes effect later call this with the planned record.

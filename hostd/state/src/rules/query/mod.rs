@@ -16,6 +16,7 @@ use api::volumes::Volume;
 
 use crate::records::hosts::{Applicant, Creator, JoinTokenRecord};
 use crate::records::images::ImageCopy;
+use crate::records::space::Storage;
 use crate::records::users::{TokenRecord, UserRecord};
 use crate::records::{
     HostRecord, ImageRecord, NetworkRecord, PoolRecord, Problem, State, VmRecord, VolumeRecord,
@@ -125,7 +126,7 @@ impl State {
     /// How many VMs there are.
     pub fn vms_counted(&self) -> VmCount {
         let mut count = VmCount::default();
-        for vm in self.vms() {
+        for vm in self.live_vms() {
             count.all += 1;
             match self.unreachable_since(vm) {
                 Some(_) => count.unknown += 1,
@@ -154,8 +155,12 @@ impl State {
 
     /// A volume as the API shows it.
     pub fn volume_view(&self, volume: &VolumeRecord) -> Volume {
-        let retained_by = self.retainer(volume.id).map(|it| it.id);
-        let users = self.usage.volumes.get(&volume.id);
+        let is_kept = self.deleted_user(volume.id).is_some();
+        let retained_by = self
+            .retainer(volume.id)
+            .map(|it| it.id)
+            .filter(|_| !is_kept);
+        let users = self.usage.volumes.get(&volume.id).filter(|_| !is_kept);
         let is_sata = |disk: &Disk| disk.volume == volume.id && disk.bus == DiskBus::Sata;
         let vms = users.into_iter().flatten().filter_map(|id| self.vm(*id));
         let mut booted = vms.filter(|vm| vm.is_up() || vm.on_disk.is_some());
@@ -197,8 +202,10 @@ impl State {
 
     /// A shared pool as the API shows it.
     pub fn pool_view(&self, pool: &PoolRecord) -> Pool {
-        let volumes = self.volumes().filter(|volume| volume.pool == Some(pool.id));
-        let separate = self.vms().filter(|vm| {
+        let volumes = self
+            .live_volumes()
+            .filter(|volume| volume.pool == Some(pool.id));
+        let separate = self.live_vms().filter(|vm| {
             let first = vm.disks.first().and_then(|disk| self.volume(disk.volume));
             self.home_pool(vm) == Some(pool.id) && first.and_then(|it| it.pool) != Some(pool.id)
         });
@@ -215,6 +222,7 @@ impl State {
             evacuation: pool.evacuation.as_ref().map(|it| it.status.clone()),
             phase: pool.phase,
             volumes: u32::try_from(volumes.count()).unwrap_or(u32::MAX),
+            trash_bytes: self.trash_bytes_in(Storage::Pool(pool.id)),
             separate_vm_states: u32::try_from(separate.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),
             created_at: pool.created_at,

@@ -30,7 +30,13 @@ impl State {
             if let Some(volume) = volume.filter(|volume| !self.is_shared(volume)) {
                 if self.retainer(id).is_some() {
                     let hint = "delete the snapshots that include the volume";
-                    return bound_by(format!("detached volume `{}`", volume.name), hint);
+                    let what = match vm.undo_point_of(id).map(|it| &it.name) {
+                        Some(point) => {
+                            format!("detached volume `{}` of undo point `{point}`", volume.name)
+                        }
+                        None => format!("detached volume `{}`", volume.name),
+                    };
+                    return bound_by(what, hint);
                 }
                 return bound(format!("volume `{}`", volume.name));
             }

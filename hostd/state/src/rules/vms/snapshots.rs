@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use api::ids::{PoolId, VolumeId};
 use api::names::Name;
-use api::snapshots::{DESCRIPTION_LEN_MAX, SNAPSHOTS_MAX, SnapshotState};
+use api::snapshots::{DESCRIPTION_LEN_MAX, SNAPSHOTS_MAX, SnapshotState, UNDO_POINTS_MAX};
 use api::units::{Mib, Millis};
 use api::vms::RTC_OFFSET_MAX_SECONDS;
 use api::volumes::VolumePhase;
 
 use super::spec;
 use crate::records::backups::contents::{TIME_MAX, is_instance_id};
-use crate::records::vms::snapshots::{SnapshotRecord, Snapshots};
+use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, Snapshots};
 use crate::records::{Feature, Gather, Refused, State, VmRecord};
 use crate::rules::space::Need;
 
@@ -19,6 +19,8 @@ use crate::rules::space::Need;
 const OVERLAY_SPACE_MIN: Mib = Mib(16);
 /// The allowance for the state of a VM's devices.
 const DEVICE_STATE: Mib = Mib(64);
+/// Each hidden undo point joins at least two branches, so there are fewer than other snapshots.
+const RECORDS_MAX: usize = 2 * (SNAPSHOTS_MAX + UNDO_POINTS_MAX + 1);
 
 impl Snapshots {
     /// Without anything that would make a host create, revert or delete a snapshot.
@@ -70,7 +72,8 @@ impl Snapshots {
                 && spec::check_vcpus(state, reverted.vcpus).is_ok()
                 && spec::check_growth(state, &reverted).is_ok()
         };
-        self.taken.len() <= SNAPSHOTS_MAX
+        self.ordinary().count() <= SNAPSHOTS_MAX
+            && self.taken.len() <= RECORDS_MAX
             && is_among(&self.current, &self.taken)
             && self.taken.iter().enumerate().all(is_valid)
     }
@@ -79,6 +82,13 @@ impl Snapshots {
 impl VmRecord {
     /// Refuses if a snapshot includes the volume.
     pub(crate) fn not_in_snapshots(&self, volume: VolumeId) -> Result<(), Refused> {
+        if let Some(point) = self.undo_point_of(volume)
+            && !self.has_ordinary_snapshot_of(volume)
+        {
+            let (name, vm) = (&point.name, &self.name);
+            let message = format!("undo point `{name}` of VM `{vm}` includes that disk");
+            return Err(Refused::in_use(message, self.how_to_pass(point)));
+        }
         let found = self.snapshots.taken.iter().find(|it| it.includes(volume));
         match found.map(|it| &it.name) {
             None => Ok(()),
@@ -89,6 +99,24 @@ impl VmRecord {
         }
     }
 
+    pub(crate) fn has_ordinary_snapshot_of(&self, volume: VolumeId) -> bool {
+        (self.snapshots.ordinary()).any(|it| !it.hidden && it.includes(volume))
+    }
+
+    /// The oldest undo point that includes the volume.
+    pub(crate) fn undo_point_of(&self, volume: VolumeId) -> Option<&SnapshotRecord> {
+        self.snapshots.undo_points().find(|it| it.includes(volume))
+    }
+
+    /// The hint for an operation that an undo point blocks.
+    pub(crate) fn how_to_pass(&self, point: &SnapshotRecord) -> String {
+        format!(
+            "wait until undo point `{0}` expires, or delete it with `lqx vm snapshot delete {1} \
+             {0}`, which requires the `destroy` action",
+            point.name, self.name
+        )
+    }
+
     /// What a fully allocated state volume provides for each saved state of the VM or of its
     /// snapshots, including the file system's share.
     pub fn saved_state_allocation(&self) -> Mib {
@@ -97,6 +125,20 @@ impl VmRecord {
             .map(|it| it.memory_max.unwrap_or(it.memory).0)
             .fold(self.memory_max.unwrap_or(self.memory).0, u64::max);
         Mib(memory + memory / 8 + DEVICE_STATE.0)
+    }
+}
+
+impl State {
+    /// Whether a detached volume stays with a live VM only for its undo points. Such a volume can
+    /// be in the trash, from which a revert restores it.
+    pub(crate) fn only_undo_points_keep(&self, id: VolumeId) -> bool {
+        self.retainer(id).is_some_and(|vm| {
+            let work = vm.snapshots.work.as_ref();
+            !self.is_trashed(vm.id.0)
+                && work.is_none_or(|it| it.act != SnapshotAct::Revert)
+                && vm.undo_point_of(id).is_some()
+                && !vm.has_ordinary_snapshot_of(id)
+        })
     }
 }
 

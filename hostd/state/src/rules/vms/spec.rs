@@ -334,6 +334,7 @@ pub(crate) fn disks(
             disk.queues,
             disk.bus.has_queues(),
         )?;
+        state.check_release(volume)?;
         if let Some(owner) = state
             .retainer(volume.id)
             .filter(|it| it.id != vm || disk.read_only)
@@ -406,7 +407,7 @@ pub(crate) fn inherit_security(state: &State, new: &mut [NicSpec], old: &[NicSpe
 fn rival<'s>(state: &'s State, vm: VmId, disk: &Disk) -> Option<&'s VmRecord> {
     let users = state.usage.volumes.get(&disk.volume)?;
     let others = users.iter().filter(|other| **other != vm);
-    let mut others = others.filter_map(|other| state.vm(*other));
+    let mut others = others.filter_map(|other| state.live_vm(*other));
     others.find(|other| {
         let its = other.disks.iter().find(|its| its.volume == disk.volume);
         !disk.read_only || its.is_some_and(|its| !its.read_only)

@@ -88,7 +88,7 @@ impl Tables {
         self.retain(|grant| grant.scope.id() != Some(id));
     }
 
-    fn retain(&mut self, keep: impl Fn(&GrantRecord) -> bool) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&GrantRecord) -> bool) {
         self.grants.retain(|_, grants| {
             grants.retain(&keep);
             !grants.is_empty()

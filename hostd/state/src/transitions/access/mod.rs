@@ -89,12 +89,13 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &AccessChange) -> Result<Outcom
         }
         AccessChange::RoleDelete { id } => {
             let name = &custom_role(state, *id)?.name;
-            if state.grants().any(|grant| grant.role == *id) {
+            if state.live_grants().any(|grant| grant.role == *id) {
                 return Err(Refused::in_use(
                     format!("role `{name}` is used by a grant"),
                     "revoke the role's grants first",
                 ));
             }
+            state.access.retain(|grant| grant.role != *id);
             state.access.roles.remove(id.0);
             Ok(Outcome::object(id.0))
         }

@@ -91,6 +91,38 @@ impl Step<'_> {
         }
     }
 
+    pub(crate) fn note_trashed(&mut self, id: Uuid, text: &str) {
+        self.note_by_user(Kind("trashed", "info", "Moved to the trash"), id, text);
+    }
+
+    pub(crate) fn note_trash_restored(&mut self, id: Uuid, text: &str) {
+        let kind = Kind("trash_restored", "info", "Restored from the trash");
+        self.note_by_user(kind, id, text);
+    }
+
+    pub(crate) fn note_purged(&mut self, id: Uuid) {
+        let kind = Kind("trash_purged", "warning", "Purged from the trash");
+        self.note_by_user(kind, id, "");
+    }
+
+    pub(crate) fn note_trash_expired(&mut self, id: Uuid) {
+        let kind = Kind("trash_expired", "info", "Expired in the trash");
+        let entry = self.event(kind, self.state.subject(id), "");
+        self.written.alerts.push(entry);
+    }
+
+    pub(crate) fn note_purge_failed(&mut self, id: Uuid, why: &str) {
+        let kind = Kind("trash_purge_failed", "warning", "Returned to the trash");
+        let entry = self.event(kind, self.state.subject(id), why);
+        self.written.alerts.push(entry);
+    }
+
+    fn note_by_user(&mut self, kind: Kind<'_>, id: Uuid, text: &str) {
+        let mut entry = self.event(kind, self.state.subject(id), text);
+        entry.user = (self.by).and_then(|it| Some(self.state.user(it)?.name.to_string()));
+        self.written.alerts.push(entry);
+    }
+
     /// Records why a shutdown begins. Its alert may be too brief to be recorded.
     pub(crate) fn note_power_failure(&mut self) {
         let kind = Kind("power_failed", "critical", "Power failure");

@@ -19,15 +19,18 @@ use api::events::{ChangeOp, Noun};
 use api::ids::{HostId, JoinTokenId, TaskId, UserId};
 use api::units::Millis;
 use api::users::Secret;
+use uuid::Uuid;
 
 use crate::records::hosts::{Applicant, JoinTokenRecord};
 use crate::records::images::ImageCopy;
 pub use crate::records::refused::listed;
 use crate::records::{
-    Feature, HostRecord, ImageRecord, NetworkRecord, Outcome, PoolRecord, Refused, State, VmRecord,
+    Feature, HostRecord, ImageRecord, NetworkRecord, Outcome, PoolRecord, Reason, Refused, State,
+    VmRecord,
 };
 use crate::rules::can;
 use crate::rules::hosts::check_witness_limit;
+use crate::rules::trash_space::Container;
 use crate::transitions::images::{self, superseded};
 use crate::transitions::{Step, everywhere, hosts, moves, pools, vms, volumes};
 
@@ -282,29 +285,52 @@ fn remove_token(step: &mut Step<'_>, id: JoinTokenId) {
 
 /// What is on a host: for instance ``vm `web` ``.
 pub fn belongings(state: &State, host: HostId) -> Vec<String> {
-    things(state, host, |_| true)
+    names(state, things(state, host, |_| true), |_| true)
 }
 
 /// What of that is lost with it.
 pub fn lost_with(state: &State, host: HostId) -> Vec<String> {
+    names(state, losses(state, host), |_| true)
+}
+
+fn names(state: &State, things: Vec<(Uuid, String)>, counts: impl Fn(Uuid) -> bool) -> Vec<String> {
+    let counted = things.into_iter().filter(|it| counts(it.0));
+    Vec::from_iter(counted.map(|(id, name)| name + state.trash_label(id)))
+}
+
+fn losses(state: &State, host: HostId) -> Vec<(Uuid, String)> {
     let mut lost = things(state, host, |vm| !state.outlives_its_host(vm));
     let vms = state
         .vms()
         .filter(|vm| vm.host == host && state.outlives_its_host(vm));
-    let vms = vms.filter(|vm| (vm.tpm || vm.uses_uefi()) && state.home_pool(vm).is_none());
-    lost.extend(vms.map(|vm| format!("the UEFI variables and TPM state of vm `{}`", vm.name)));
+    lost.extend(vms.filter(|vm| state.has_local_firmware(vm)).map(|vm| {
+        let what = format!("the UEFI variables and TPM state of vm `{}`", vm.name);
+        (vm.id.0, what)
+    }));
     lost
 }
 
-fn things(state: &State, host: HostId, counts: impl Fn(&VmRecord) -> bool) -> Vec<String> {
+fn things(state: &State, host: HostId, counts: impl Fn(&VmRecord) -> bool) -> Vec<(Uuid, String)> {
     let vms = state.vms().filter(|vm| vm.host == host && counts(vm));
-    let vms = vms.map(|vm| format!("vm `{}`", vm.name));
+    let vms = vms.map(|vm| (vm.id.0, format!("vm `{}`", vm.name)));
     let volumes = state
         .volumes()
         .filter(|volume| volume.host == host && !state.is_shared(volume));
-    let volumes = volumes.map(|volume| format!("volume `{}`", volume.name));
-    let images = sole_images(state, host).map(|image| format!("image `{}`", image.name));
+    let volumes = volumes.map(|volume| (volume.id.0, format!("volume `{}`", volume.name)));
+    let images = sole_images(state, host).map(|it| (it.id.0, format!("image `{}`", it.name)));
     vms.chain(volumes).chain(images).collect()
+}
+
+/// The trash never needs `force`, but losing it needs `destroy`. A purge has to finish first.
+fn check_trash(step: &Step<'_>, host: &HostRecord) -> Result<(), Refused> {
+    let (state, what) = (&*step.state, format!("host `{}`", host.name));
+    step.may_lose(&what, losses(state, host.id).into_iter().map(|it| it.0))?;
+    let mut hidden = state.hidden_in(Container::Host(host.id)).into_iter();
+    if host.is_up() && hidden.any(|it| state.trash_entry(it.id).is_none()) {
+        let cause = format!("{what} is still removing the data of its trash");
+        return Err(Reason::Preparing.refusal(state, cause));
+    }
+    Ok(())
 }
 
 /// The images of which no other host has a complete copy.
@@ -344,8 +370,11 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
             "to dissolve the cluster, reinstall the host",
         ));
     };
-    let lost = lost_with(step.state, id);
-    if step.state.has(Feature::NamedLosses) && !force && !host.is_up() && !lost.is_empty() {
+    let is_live = |id: Uuid| !step.state.is_trashed(id);
+    let needs_force =
+        !force && !host.is_up() && losses(step.state, id).iter().any(|it| is_live(it.0));
+    if step.state.has(Feature::NamedLosses) && needs_force {
+        let lost = lost_with(step.state, id);
         let (named, more) = lost.split_at(lost.len().min(LOSSES_MAX));
         let more = (!more.is_empty()).then(|| format!(" and {} more", more.len()));
         return Err(Refused::in_use(
@@ -358,8 +387,10 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
         ));
     }
     pools::replicated::check_host_removal(step.state, host, force)?;
-    let has = belongings(step.state, id);
     let sole: Vec<_> = sole_images(step.state, id).collect();
+    // A host that is up hands over the images in the trash too.
+    let blocks = |id: Uuid| is_live(id) || (host.is_up() && sole.iter().any(|it| it.id.0 == id));
+    let has = names(step.state, things(step.state, id, |_| true), blocks);
     let has_only_images = host.is_up() && !has.is_empty() && has.len() == sole.len();
     if step.state.has(Feature::ImageHandover) && has_only_images {
         return Err(images::handover_refusal(step.state, name, &sole));
@@ -374,7 +405,9 @@ pub(crate) fn remove(step: &mut Step<'_>, id: HostId, force: bool) -> Result<Out
         let what = format!("host `{name}` has {}", listed(&has));
         return Err(Refused::in_use(what, hint));
     }
-    doomed_vms(step.state, id).try_for_each(|vm| can::delete_data(step.state, vm))?;
+    (doomed_vms(step.state, id).filter(|vm| is_live(vm.id.0)))
+        .try_for_each(|vm| can::delete_data(step.state, vm))?;
+    check_trash(step, host)?;
     let gone = host.clone();
     pools::datastore::fencing::host_removed(step, id);
     moves::mark::host_removed(step, id, heir);

@@ -11,6 +11,8 @@ use crate::records::vms::snapshots::SnapshotRecord;
 use crate::records::{Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::space::Need;
 use crate::rules::volumes::{Target, keeps_layers};
+use crate::transitions::Step;
+use crate::transitions::vms::snapshots::undo;
 
 impl State {
     /// The snapshots that cannot move with a volume to the pool `to`.
@@ -35,6 +37,17 @@ impl State {
     }
 }
 
+/// Refuses a move that would drop undo points, unless the caller has `destroy`.
+pub(super) fn may_drop_snapshots(
+    step: &Step<'_>,
+    volume: &VolumeRecord,
+    to: Target,
+) -> Result<(), Refused> {
+    let mut snapshots = step.state.snapshots_including(volume).into_iter();
+    keeps_layers(step.state, volume, to)
+        .or_else(|_| snapshots.try_for_each(|it| undo::may_drop(step, it)))
+}
+
 /// Refuses a move that would drop snapshots, and names them.
 pub(super) fn keeps_snapshots(
     state: &State,
@@ -44,7 +57,10 @@ pub(super) fn keeps_snapshots(
     let snapshots = state.snapshots_including(volume);
     let names: Vec<_> = snapshots
         .iter()
-        .map(|it| format!("`{}`", it.name))
+        .map(|it| match it.is_undo_point() {
+            true => format!("undo point `{}`", it.name),
+            false => format!("`{}`", it.name),
+        })
         .collect();
     match keeps_layers(state, volume, to) {
         Err(refused) if !names.is_empty() => Err(Refused::invalid(

@@ -60,8 +60,8 @@ pub enum MoveReport {
     CleanedUp,
 }
 
-/// Refuses to delete a pool that a move or a migration needs, or in which a move has left a VM's
-/// files.
+/// Refuses to delete a pool that a move or a migration needs, or in which a move has left the
+/// files of a VM outside the trash.
 pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refused> {
     let arrives = |it: &Move| it.stage == MoveStage::Copying && it.to == Some(pool);
     let mut arriving = state
@@ -77,7 +77,10 @@ pub(crate) fn check_pool_unused(state: &State, pool: PoolId) -> Result<(), Refus
         ));
     }
     (state.vms()).try_for_each(|vm| state.no_stray_state(vm, |it| it.pool() == Some(pool)))?;
-    match state.vms().find(|vm| state.home_pool(vm) == Some(pool)) {
+    match state
+        .live_vms()
+        .find(|vm| state.home_pool(vm) == Some(pool))
+    {
         None => Ok(()),
         Some(vm) => Err(Refused::in_use(
             format!(
@@ -148,6 +151,21 @@ pub(crate) fn begin(
     let vm = movable(state, &volume)?;
     let to = spec.pool.as_ref().map(|pool| pools::open(state, pool));
     let (from, to) = (volume.pool, to.transpose()?.map(|pool| pool.id));
+    let pool_host = to
+        .and_then(|id| state.pool(id)?.kind.host())
+        .filter(|_| state.is_shared(&volume));
+    let own_host = pool_host.unwrap_or(volume.host);
+    // A deleted VM lets go of a volume that its host could not move like a detached one.
+    let is_kept = state.deleted_user(id).is_some() && !state.is_trashed(id.0);
+    let is_released = is_kept
+        && vm.is_some_and(|vm| {
+            let is_up = state.host(vm.host).is_some_and(HostRecord::is_up);
+            vm.host != own_host && (to.is_none() || pool_host.is_some() || !is_up)
+        });
+    if is_released {
+        state.check_release(&volume)?;
+    }
+    let vm = vm.filter(|_| !is_released);
     let first_of = vm.filter(|vm| vm.disks.first().is_some_and(|disk| disk.volume == id));
     let home = first_of
         .map(|vm| state.home_pool(vm))
@@ -182,10 +200,7 @@ pub(crate) fn begin(
         id,
         LunChoice::Exactly(volume.size),
     )?;
-    let pool_host = to
-        .and_then(|id| state.pool(id)?.kind.host())
-        .filter(|_| state.is_shared(&volume));
-    let host = vm.map_or(pool_host.unwrap_or(volume.host), |vm| vm.host);
+    let host = vm.map_or(own_host, |vm| vm.host);
     if !state.host(host).is_some_and(HostRecord::is_up) {
         return Err(Refused::not_ready(
             format!("the host of volume `{}` is unreachable", volume.name),
@@ -202,12 +217,17 @@ pub(crate) fn begin(
     state.check_space(host, need)?;
     state.no_other_copy(id, Storage::of(to, host))?;
     if !spec.drop_snapshots {
-        layers::keeps_snapshots(state, &volume, target)?;
+        let merge = || state.check_release(&volume).err().filter(|_| is_kept);
+        layers::keeps_snapshots(state, &volume, target).map_err(|it| merge().unwrap_or(it))?;
     }
+    layers::may_drop_snapshots(step, &volume, target)?;
     let (vm_id, vm, since) = (vm.map(|vm| vm.id), vm.cloned(), step.at);
     step.task_begin(task, TaskKind::VolumeMove, id.0)?;
     if let Some((pool, _)) = bound {
         step.put_pool(pool);
+    }
+    if is_released {
+        super::trash::kept::let_go(step, id);
     }
     volume.task = Some(task);
     volume.moving = Some(Move {

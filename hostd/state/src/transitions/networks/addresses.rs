@@ -242,6 +242,9 @@ fn choose(state: &State, vm: &VmRecord, nic: &Nic, wish: Option<Ipv4Addr>) -> Op
 fn remembered(state: &State, network: &NetworkRecord) -> BTreeSet<Ipv4Addr> {
     let mut all = BTreeSet::new();
     all.extend(network.services.forwards.iter().map(|it| it.address));
+    for links in state.trash_entries().filter_map(|it| it.1.links.as_ref()) {
+        all.extend(links.addresses.values());
+    }
     for contents in state
         .backups()
         .filter_map(|it| Some(&it.stored.as_ref()?.contents))

@@ -7,6 +7,7 @@ use api::units::Mib;
 use api::volumes::VolumeCreate;
 
 use crate::records::pools::LunBinding;
+use crate::records::space::Storage;
 use crate::records::{Outcome, PoolRecord, Refused, State, VolumeRecord};
 use crate::transitions::{Step, everywhere, volumes};
 
@@ -74,8 +75,9 @@ pub(crate) fn bind(
                 LunChoice::Exactly(size) => format!("blank LUN of exactly {size}"),
                 LunChoice::Import(number) => format!("unused LUN {number}"),
             };
+            let trash = state.trash_note(Storage::Pool(pool.id));
             Refused::exhausted(
-                format!("pool `{}` has no {what}", pool.name),
+                format!("pool `{}` has no {what}{trash}", pool.name),
                 "list the LUNs with `lqx pool show`, and add one on the target if necessary",
             )
         })?;
@@ -114,7 +116,7 @@ pub(crate) fn measured(
     mark_bound(&mut pool);
     if step.state.pool(id) != Some(&pool) {
         step.put_pool(pool);
-        crate::transitions::space::record_trend(step, crate::records::space::Storage::Pool(id));
+        crate::transitions::space::record_trend(step, Storage::Pool(id));
     }
     Ok(Outcome::object(id.0))
 }

@@ -29,8 +29,10 @@ use crate::records::pools::datastore::DatastoreRecord;
 use crate::records::pools::phase;
 use crate::records::presence::{Missing, Presence};
 use crate::records::{Gather, Outcome, PoolRecord, Refused, Report, State, Table, VmRecord};
+use crate::rules::trash_space::Container;
 use crate::rules::vms::spec;
 use crate::transitions::everywhere::{self, Everywhere};
+use crate::transitions::images::superseded;
 use crate::transitions::{Step, moves};
 
 /// Longest name of a server: what DNS allows (RFC 1035 §2.3.4).
@@ -55,6 +57,7 @@ impl PoolRecord {
             survey_epoch: None,
             has_lost_writes: false,
             vacated_at: None,
+            removal: None,
             paths: Vec::new(),
             phase: PoolPhase::Creating,
             founded: false,
@@ -216,38 +219,66 @@ fn judge(
     everywhere::observed::<PoolRecord>(step, id.0, host, report)
 }
 
-/// Wanted gone; not while there are volumes in it.
+/// Deletes an empty pool. [`crate::jobs::removals`] purges its trash first.
 pub(crate) fn delete(step: &mut Step<'_>, id: PoolId, task: TaskId) -> Result<Outcome, Refused> {
     let mut pool: PoolRecord = everywhere::get(step, id.0)?;
-    let name = &pool.name;
-    if pool.phase == PoolPhase::Deleting {
-        return Err(Refused::wrong_phase(
-            format!("pool `{name}` is being deleted"),
-            "wait for the task to finish",
-        ));
-    }
-    if let Some(volume) = step.state.volumes().find(|v| v.pool == Some(id)) {
+    let waiting = pool.removal.take().map(|it| it.task);
+    check_not_deleting(&pool)?;
+    check_no_volumes(step.state, &pool)?;
+    check_unneeded(step.state, &pool)?;
+    if !step.state.hidden_in(Container::Pool(id)).is_empty() {
         return Err(Refused::in_use(
-            format!("volume `{}` is in pool `{name}`", volume.name),
-            "delete the pool's volumes first",
+            format!("the trash has data in pool `{}`", pool.name),
+            "empty the trash first",
         ));
     }
+    if waiting != Some(task) {
+        step.task_begin(task, TaskKind::PoolDelete, id.0)?;
+        if let Some(earlier) = waiting {
+            step.task_failed(earlier, superseded("pool"));
+        }
+    }
+    lvm::abandon_change(step, &mut pool);
+    everywhere::give_up(step, pool, task);
+    replicated::begin_deletion(step, id);
+    Ok(Outcome::task(id.0, task))
+}
+
+pub(crate) fn check_not_deleting(pool: &PoolRecord) -> Result<(), Refused> {
+    if pool.phase != PoolPhase::Deleting && pool.removal.is_none() {
+        return Ok(());
+    }
+    Err(Refused::wrong_phase(
+        format!("pool `{}` is being deleted", pool.name),
+        "wait for the task to finish",
+    ))
+}
+
+/// Refuses while the pool has a volume outside the trash.
+pub(crate) fn check_no_volumes(state: &State, pool: &PoolRecord) -> Result<(), Refused> {
+    match state.live_volumes().find(|it| it.pool == Some(pool.id)) {
+        None => Ok(()),
+        Some(volume) => Err(Refused::in_use(
+            format!("volume `{}` is in pool `{}`", volume.name, pool.name),
+            "delete the pool's volumes first",
+        )),
+    }
+}
+
+/// Refuses while anything but its volumes and the trash needs the pool.
+pub(crate) fn check_unneeded(state: &State, pool: &PoolRecord) -> Result<(), Refused> {
+    let (id, name) = (pool.id, &pool.name);
     // The other kinds of pools leave their data on the storage.
     if matches!(pool.kind, PoolKind::LvmThin(_) | PoolKind::Replicated(_))
-        && let Some((_, found)) = step.state.unknown_volumes_in(id).first()
+        && let Some((_, found)) = state.unknown_volumes_in(id).first()
     {
         return Err(Refused::in_use(
             format!("deleting pool `{name}` would erase the unknown volume `{found}`"),
             crate::rules::survey::UNKNOWN_DATA,
         ));
     }
-    block::check_no_dependents(step.state, id)?;
-    moves::check_pool_unused(step.state, id)?;
-    step.task_begin(task, TaskKind::PoolDelete, id.0)?;
-    lvm::abandon_change(step, &mut pool);
-    everywhere::give_up(step, pool, task);
-    replicated::begin_deletion(step, id);
-    Ok(Outcome::task(id.0, task))
+    block::check_no_dependents(state, id)?;
+    moves::check_pool_unused(state, id)
 }
 
 /// A host has given it up.
@@ -259,7 +290,7 @@ pub(crate) fn removed(step: &mut Step<'_>, id: PoolId, host: HostId) -> Result<O
 pub(crate) fn open<'s>(state: &'s State, reference: &Ref) -> Result<&'s PoolRecord, Refused> {
     let pool = state.pool_ref(reference);
     let pool = pool.ok_or_else(|| Refused::not_found("pool", reference))?;
-    if pool.phase == PoolPhase::Deleting {
+    if pool.phase == PoolPhase::Deleting || pool.removal.is_some() {
         return Err(Refused::not_ready(
             format!("pool `{}` is being deleted", pool.name),
             "choose another pool",

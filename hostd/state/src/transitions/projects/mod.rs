@@ -10,7 +10,7 @@ use api::names::Ref;
 use api::projects::{DEFAULT_PROJECT, ObjectKind, Project, ProjectSpec};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::transfer::{move_objects, unshare_disks};
+pub(crate) use self::transfer::{move_objects, share, unshare_disks};
 use crate::records::access::{ObjectId, ProjectRecord};
 use crate::records::{Outcome, Refused, State};
 use crate::transitions::Step;

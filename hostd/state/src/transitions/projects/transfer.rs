@@ -35,12 +35,14 @@ pub(crate) fn move_objects(
         }
         if let Some(volume) = before.volume(VolumeId(object.id)) {
             before.permits(Operation::Transfer, volume)?;
+            before.check_release(volume)?;
+            crate::transitions::trash::kept::let_go(step, volume.id);
             if before.requires_encryption(None, to) {
                 before.check_encrypted(volume, "the project")?;
             }
         }
         let table = step.state.owned_mut(object.kind);
-        if table.id_named(to, found.name).is_some() {
+        if table.id_named(to, found.name).is_some() && !before.is_trashed(object.id) {
             return Err(Refused::exists(object.kind.noun(), found.name));
         }
         table.transfer(object.id, to);
@@ -85,7 +87,7 @@ fn parts(state: &State, object: ObjectId) -> Vec<ObjectId> {
 }
 
 /// Sharing a template also shares its images, because deployed VMs read them.
-pub(super) fn share(step: &mut Step<'_>, object: ObjectId, shared: bool) -> Result<(), Refused> {
+pub(crate) fn share(step: &mut Step<'_>, object: ObjectId, shared: bool) -> Result<(), Refused> {
     let (kind, name) = (object.kind, find(step.state, object)?.name.clone());
     let noun = kind.noun();
     if !matches!(
@@ -125,7 +127,7 @@ pub(super) fn share(step: &mut Step<'_>, object: ObjectId, shared: bool) -> Resu
 pub(crate) fn unshare_disks(step: &mut Step<'_>, template: ObjectId) -> Result<(), Refused> {
     for disk in parts(step.state, template) {
         let state = &*step.state;
-        let is_offered = (state.templates())
+        let is_offered = (state.live_templates())
             .filter(|it| it.id.0 != template.id && state.templates.all.is_shared(it.id.0))
             .any(|it| it.images().any(|id| id.0 == disk.id));
         if state.has(Feature::TemplateParts) && state.images.is_shared(disk.id) && !is_offered {

@@ -210,7 +210,7 @@ pub(crate) fn violations(state: &State) -> Vec<String> {
     let pools = state.resource_pools.iter().filter(|pool| {
         is_missing(pool.parent) || state.pool_path(Some(pool.id)).count() > DEPTH_MAX
     });
-    let vms = state.vms().filter(|vm| {
+    let vms = state.live_vms().filter(|vm| {
         is_missing(vm.resource_pool)
             || vm.inherited_guarantee != state.inherited_guarantee(vm)
             || projects::check_vm(state, vm).is_err()

@@ -50,7 +50,7 @@ pub(super) fn gather(step: &mut Step<'_>, pool: &ResourcePoolRecord) -> Result<(
         }
     }
     let mut outside = Vec::new();
-    for vm in state.vms() {
+    for vm in state.live_vms() {
         match check_vm(state, vm) {
             Err(_) if pool.project == Some(state.vms.project(vm.id.0)) => outside.push(vm.clone()),
             checked => checked?,
@@ -69,7 +69,7 @@ pub(super) fn gather(step: &mut Step<'_>, pool: &ResourcePoolRecord) -> Result<(
 /// project's pool. The caller rolls back after a refusal.
 pub(crate) fn follow(step: &mut Step<'_>) -> Result<(), Refused> {
     let state = &*step.state;
-    let moved = state.vms().filter(|vm| check_vm(state, vm).is_err());
+    let moved = state.live_vms().filter(|vm| check_vm(state, vm).is_err());
     for mut vm in moved.cloned().collect::<Vec<_>>() {
         assign(step.state, &mut vm, None)?;
         step.put_vm(vm);

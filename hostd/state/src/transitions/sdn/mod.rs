@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::chassis::TUNNEL_OVERHEAD;
 pub(crate) use self::chassis::check_mtu;
 pub use self::groups::{RULES_MAX, parse_ports};
-pub(crate) use self::routers::{check_network_unused, check_subnet_free};
+pub(crate) use self::routers::{assign_floating, check_network_unused, check_subnet_free};
 use crate::records::{Outcome, Refused};
 use crate::transitions::Step;
 

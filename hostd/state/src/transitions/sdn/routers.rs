@@ -284,7 +284,7 @@ pub(super) fn create_floating(
     put_floating(state, router.id, spec.address, spec.mac.as_deref())
 }
 
-pub(super) fn assign_floating(
+pub(crate) fn assign_floating(
     state: &mut State,
     address: Ipv4Addr,
     mac: Option<&str>,

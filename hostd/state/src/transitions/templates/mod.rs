@@ -94,7 +94,9 @@ impl State {
     pub fn template_view(&self, template: &TemplateRecord) -> Template {
         let condition = self.template_condition(template);
         let config = &template.config;
-        let vms = self.vms().filter(|vm| vm.template == Some(template.id));
+        let vms = self
+            .live_vms()
+            .filter(|vm| vm.template == Some(template.id));
         Template {
             id: template.id,
             name: config.name.clone(),
@@ -143,8 +145,12 @@ impl State {
     }
 
     /// Refuses to delete an image that a template needs.
-    pub(crate) fn not_in_template(&self, image: &ImageRecord) -> Result<(), Refused> {
-        let uses = |template: &TemplateRecord| template.images().any(|id| id == image.id);
+    pub(crate) fn not_in_template(
+        &self,
+        image: &ImageRecord,
+        counts: &dyn Fn(Uuid) -> bool,
+    ) -> Result<(), Refused> {
+        let uses = |it: &TemplateRecord| counts(it.id.0) && it.images().any(|id| id == image.id);
         self.no_template_uses("image", &image.name, &uses)
     }
 
@@ -162,7 +168,10 @@ impl State {
         let refers = |nic: &NicSpec| {
             nic.network == id || nic.security.iter().any(|it| it.groups.contains(&id))
         };
-        self.no_template_uses(noun, name, &|it| it.config.nics.iter().any(refers))
+        let uses = |it: &TemplateRecord| {
+            !self.templates.all.is_trashed(it.id.0) && it.config.nics.iter().any(refers)
+        };
+        self.no_template_uses(noun, name, &uses)
     }
 
     fn no_template_uses(
@@ -249,7 +258,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     let is_unused = |id: &&ImageId| {
         let mut volumes = state.volumes().filter(|it| it.from_image == Some(**id));
         !volumes.any(|it| it.linked_to().is_some() || it.phase == VolumePhase::Creating)
-            && (state.image(**id)).is_none_or(|image| state.not_in_template(image).is_ok())
+            && (state.image(**id)).is_none_or(|image| state.not_in_template(image, &|_| true).is_ok())
     };
     let unused: Vec<_> = state
         .templates
@@ -568,6 +577,30 @@ fn rename(
     Ok(())
 }
 
+/// Refuses while one of these VMs may not have received the template's UEFI variables yet.
+pub(crate) fn check_deployed<'a>(
+    state: &State,
+    template: &TemplateRecord,
+    mut vms: impl Iterator<Item = &'a VmRecord>,
+) -> Result<(), Refused> {
+    let is_unfinished = |vm: &&VmRecord| {
+        let first = vm.disks.first().and_then(|disk| state.volume(disk.volume));
+        vm.template == Some(template.id)
+            && first.is_some_and(|volume| volume.phase == VolumePhase::Creating)
+    };
+    if let Some(vm) = vms.find(is_unfinished) {
+        return Err(Refused::in_use(
+            format!(
+                "{} is still being deployed from template `{}`",
+                state.mention(ObjectKind::Vm, vm.id.0),
+                template.name()
+            ),
+            "wait for the task to finish",
+        ));
+    }
+    Ok(())
+}
+
 fn delete(step: &mut Step<'_>, template: TemplateRecord) -> Result<(), Refused> {
     let state = &*step.state;
     let capture = template.capture.as_ref();
@@ -579,22 +612,7 @@ fn delete(step: &mut Step<'_>, template: TemplateRecord) -> Result<(), Refused> 
             "wait for the task to finish",
         ));
     }
-    // Such a VM may not have received the template's UEFI variables yet.
-    let is_unfinished = |vm: &&VmRecord| {
-        let first = vm.disks.first().and_then(|disk| state.volume(disk.volume));
-        vm.template == Some(template.id)
-            && first.is_some_and(|volume| volume.phase == VolumePhase::Creating)
-    };
-    if let Some(vm) = state.vms().find(is_unfinished) {
-        return Err(Refused::in_use(
-            format!(
-                "{} is still being deployed from template `{}`",
-                state.mention(ObjectKind::Vm, vm.id.0),
-                template.name()
-            ),
-            "wait for the task to finish",
-        ));
-    }
+    check_deployed(state, &template, state.vms())?;
     // The disks outlive the template. They stay shared only for another project's linked clones.
     let (kind, id) = (ObjectKind::Template, template.id.0);
     let _ = step.atomically(|step| unshare_disks(step, ObjectId { kind, id }));

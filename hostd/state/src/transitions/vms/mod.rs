@@ -41,6 +41,7 @@ pub(crate) fn move_to(
         .drop_snapshots
         .then(|| rules::vms::migration::without_snapshots(step.state, &vm));
     can::change_host(step.state, after.as_ref().unwrap_or(&vm))?;
+    snapshots::undo::may_drop_all(step, &vm, after.as_ref())?;
     let requested = spec.host.as_ref().and_then(|it| step.state.host_ref(it));
     let stays = requested.is_some_and(|host| host.id == vm.host);
     if spec.pool.is_some() || (!stays && step.state.roams(&vm).is_err()) {

@@ -140,7 +140,7 @@ fn identities(nics: &[Nic]) -> Vec<Identity> {
 }
 
 /// Keeps the guest's names for the NICs that remain of the list `old`.
-fn keep_names(state: &State, vm: &mut VmRecord, old: &[Nic]) {
+pub(crate) fn keep_names(state: &State, vm: &mut VmRecord, old: &[Nic]) {
     if let Some(seed) = &mut vm.cloud_init
         && state.has(Feature::NicNames)
         && seed.windows.is_none()
@@ -193,6 +193,16 @@ pub(super) fn repair(state: &State, vm: &mut VmRecord) {
         let nics = identities(&vm.nics);
         drop_surplus(state, &mut cloud_init.config.interfaces, &nics);
     }
+}
+
+/// Renumbers the settings of a template that is to keep only the NICs at these positions.
+pub(crate) fn keep_only(config: &mut VmCreate, kept: &[usize]) {
+    let origins = Origins(kept.iter().copied().map(Some).collect());
+    if let BootSpec::Firmware { order, .. } = &mut config.boot {
+        origins.renumber_boot_order(order);
+    }
+    origins.renumber_names(&mut config.pci_slots, config.nics.len());
+    origins.renumber_names(&mut config.slot_numbers, config.nics.len());
 }
 
 /// Repairs the settings in a backup, and renumbers them if the restore has its own list of NICs.

@@ -518,7 +518,7 @@ pub(crate) fn settle(step: &mut Step<'_>, vm: &mut VmRecord) {
 }
 
 /// Out of the record, and of the boot order, which counts devices.
-fn take_away(state: &State, vm: &mut VmRecord, device: &PlugDevice) {
+pub(crate) fn take_away(state: &State, vm: &mut VmRecord, device: &PlugDevice) {
     let (at, is_disk) = match device {
         PlugDevice::Disk(volume) => {
             let at = vm.disks.iter().position(|disk| disk.volume == *volume);

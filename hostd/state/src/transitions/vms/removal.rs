@@ -9,31 +9,30 @@ use api::volumes::VolumePhase;
 use super::life;
 use crate::records::files::Files;
 use crate::records::vms::snapshots::written;
-use crate::records::{Outcome, Refused, VmRecord};
+use crate::records::{Outcome, Refused, State, VmRecord};
 use crate::rules::can;
 use crate::rules::volumes::check_volumes_idle;
 use crate::transitions::Step;
 use crate::transitions::images::superseded;
 
-/// Deletes a VM and keeps its volumes. An incomplete volume would be unreadable without the VM.
+/// Deletes a VM and keeps its volumes.
 pub(crate) fn delete_alone(
     step: &mut Step<'_>,
     id: VmId,
     task: TaskId,
 ) -> Result<Outcome, Refused> {
-    if let Some(Err(refused)) = step
-        .state
-        .vm(id)
-        .map(|vm| step.state.has_complete_own_disks(vm))
-    {
-        let hint = "delete the VM together with its volumes, or wait until the copy has finished";
-        return Err(Refused {
-            hint: hint.to_owned(),
-            ..refused
-        });
-    }
-    (step.state.vm(id)).map_or(Ok(()), |vm| step.state.can_merge_all(vm))?;
+    (step.state.vm(id)).map_or(Ok(()), |vm| check_volumes_survive(step.state, vm))?;
     life::delete(step, id, task)
+}
+
+/// An incomplete volume would be unreadable without the VM.
+pub(crate) fn check_volumes_survive(state: &State, vm: &VmRecord) -> Result<(), Refused> {
+    let hint = "delete the VM together with its volumes, or wait until the copy has finished";
+    (state.has_complete_own_disks(vm)).map_err(|refused| Refused {
+        hint: hint.to_owned(),
+        ..refused
+    })?;
+    state.can_merge_all(vm)
 }
 
 pub(crate) fn delete_with_volumes(
@@ -42,6 +41,10 @@ pub(crate) fn delete_with_volumes(
     task: TaskId,
 ) -> Result<Outcome, Refused> {
     let vm = life::get(step, id)?;
+    // The cleanup of a job must not take the volumes that a user has kept.
+    if !step.state.is_purging(id.0) {
+        step.state.check_not_trashed(id.0)?;
+    }
     can::delete_data(step.state, &vm)?;
     check_volumes_idle(step.state, &vm)?;
     let outcome = life::delete(step, id, task)?;

@@ -368,7 +368,7 @@ fn uuid(state: &State, asked: Option<Uuid>) -> Result<Option<Uuid>, Refused> {
             "omit `uuid` to generate one",
         ));
     }
-    match state.vms().find(|other| other.uuid() == uuid) {
+    match state.live_vms().find(|other| other.uuid() == uuid) {
         Some(other) => Err(Refused::new(
             ErrorCode::Exists,
             format!(

@@ -500,25 +500,36 @@ pub(crate) fn hand_over(step: &mut Step<'_>) {
     }
 }
 
-/// Wanted gone; not while it is being made, nor while a VM has it.
-pub(crate) fn delete(step: &mut Step<'_>, id: VolumeId, task: TaskId) -> Result<Outcome, Refused> {
-    let mut volume = get(step, id)?;
-    let name = &volume.name;
-    step.state.permits(Operation::DeleteVolume, &volume)?;
-    (step.state.retainer(id)).map_or(Ok(()), |vm| vm.not_in_snapshots(id))?;
-    let user = step
-        .state
-        .usage
-        .volumes
-        .get(&id)
-        .and_then(|vms| vms.first());
-    if let Some(vm) = user.and_then(|vm| step.state.vm(*vm)) {
-        return Err(Refused::in_use(
+/// Refuses while the volume is busy, or a VM outside the trash has it.
+pub(crate) fn check_deletable(state: &State, volume: &VolumeRecord) -> Result<(), Refused> {
+    let (id, name) = (volume.id, &volume.name);
+    state.permits(Operation::DeleteVolume, volume)?;
+    if state.deleted_user(id).is_some() {
+        return Ok(());
+    }
+    (state.retainer(id)).map_or(Ok(()), |vm| vm.not_in_snapshots(id))?;
+    state.vms_with_volume(id).next().map_or(Ok(()), |vm| {
+        Err(Refused::in_use(
             format!("volume `{name}` is attached to VM `{}`", vm.name),
             "detach the volume or delete the VM first",
-        ));
+        ))
+    })
+}
+
+/// Deletes a volume for good. A VM in the trash loses it, with the snapshots that include it.
+pub(crate) fn delete(step: &mut Step<'_>, id: VolumeId, task: TaskId) -> Result<Outcome, Refused> {
+    let mut volume = get(step, id)?;
+    check_deletable(step.state, &volume)?;
+    if let Some(vm) = step.state.deleted_user(id) {
+        // A running purge or merge may be writing to the volume.
+        let message = format!("volume `{}` is still being merged", volume.name);
+        (step.state.permits(Operation::Update, vm))
+            .map_err(|_| Reason::Preparing.refusal(step.state, message))?;
+        // The host removes all files and native snapshots that bear the volume's ID.
+        volume.files = Files::default();
     }
     step.task_begin(task, TaskKind::VolumeDelete, id.0)?;
+    super::trash::kept::let_go(step, id);
     volume.phase = VolumePhase::Deleting;
     volume.task = Some(task);
     step.put_volume(volume);

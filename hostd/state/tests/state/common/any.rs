@@ -343,6 +343,36 @@ fn host_command() -> impl Strategy<Value = Command> {
     ]
 }
 
+fn trash_command() -> impl Strategy<Value = Command> {
+    use api::projects::ObjectKind::{Image, Vm, Volume};
+    use hostd_state::jobs::trash::TrashChange;
+    use hostd_state::records::access::ObjectId;
+    let object = || {
+        prop_oneof![
+            3 => id(1).prop_map(|id| ObjectId { kind: Vm, id }),
+            2 => id(2).prop_map(|id| ObjectId { kind: Volume, id }),
+            1 => id(3).prop_map(|id| ObjectId { kind: Image, id }),
+        ]
+    };
+    let change = prop_oneof![
+        6 => (object(), any::<bool>(), task())
+            .prop_map(|(object, volumes, task)| TrashChange::Delete { object, volumes, task }),
+        6 => (object(), any::<bool>()).prop_map(|(object, drop_nics)| TrashChange::Restore {
+            id: object.id,
+            spec: api::trash::TrashRestore { drop_nics, ..Default::default() },
+            macs: vec!["52:54:00:aa:00:00".into()],
+        }),
+        3 => (prop::collection::vec(object().prop_map(|it| it.id), 1..3), task())
+            .prop_map(|(ids, task)| TrashChange::Purge { ids, task }),
+        1 => (vm(), task()).prop_map(|(vm, task)| TrashChange::Merge { vm, task }),
+        1 => (0..2_u32).prop_map(|hours| TrashChange::Settings(api::trash::TrashSettingsUpdate {
+            retention_hours: Some(hours),
+            undo_hours: None,
+        })),
+    ];
+    change.prop_map(Command::from)
+}
+
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         10 => vms::vm_command(),
@@ -350,6 +380,7 @@ fn command() -> impl Strategy<Value = Command> {
         4 => volume_command(),
         4 => network_command(),
         3 => pool_command(),
+        2 => trash_command(),
         2 => user_command(),
         3 => host_command(),
         1 => (host(), any::<bool>()).prop_map(|(host, on)| Command::HostMaintenance { host, on }),

@@ -27,7 +27,8 @@ const FILTERED_BY_HANDLER: &str = "
     export_download export_delete token_update token_rotate totp_enroll totp_confirm totp_disable
     dry_run token_get grant_get risk_list export_list replica_list recovery_point_list cluster_name_get
     schedule_list schedule_get schedule_create schedule_update schedule_run schedule_delete
-    vm_backup_list vm_backup_create task_cancel timeline_list vm_usage_list vm_setting_list";
+    vm_backup_list vm_backup_create task_cancel timeline_list vm_usage_list vm_setting_list
+    trash_list trash_restore trash_empty trash_settings_get";
 
 /// The references in request bodies that no project owns.
 const CLUSTER_REFERENCES: &[&str] = &[
@@ -89,6 +90,7 @@ fn body_references() -> Vec<(&'static str, &'static str, &'static str, Value)> {
         ("VmRestore.networks", "vm_backup_restore", "network", json!({"name": "new", "networks": {"own-network": "$"}})),
         ("VmRestoreMapped.security_groups", "vm_backup_restore_mapped", "group", json!({"restore": {"name": "new"}, "security_groups": {"own-group": "$"}})),
         ("BackupDiskAttach.vm", "vm_backup_attach_disk", "vm", json!({"vm": "$"})),
+        ("TrashRestore.network", "trash_restore", "network", json!({"network": "$"})),
         ("CdromSpec.image", "vm_medium_set", "image", json!({"image": "$"})),
         ("VmCreate.start_after", "vm_create", "vm", new_vm(json!({"start_after": ["$"]}))),
         ("VmUpdate.start_after", "vm_update", "vm", json!({"start_after": ["$"]})),
@@ -234,6 +236,7 @@ async fn inventory(owner: &Client) -> Value {
         owner.floating_ip_list().await.unwrap().items,
         owner.vm_backup_list().await.unwrap().items,
         owner.grant_list().await.unwrap().items,
+        owner.trash_list().await.unwrap().items.len(),
         owner.network_list().await.unwrap().items.len(),
         owner.template_list().await.unwrap().items.len(),
     ])
@@ -277,13 +280,17 @@ async fn walk(project: &str) {
     let owner = in_project(&admin, project);
     let mut own = populate(&lab, &in_project(&admin, "ours"), "own", 1).await;
     own.insert("image", ova(&eve).await);
+    let trashed = vm(&eve, "own-entry").await.id;
+    eve.vm_delete(trashed).await.unwrap();
+    own.insert("entry", trashed.to_string());
     let mut foreign = populate(&lab, &owner, "secret", 2).await;
     let (site, replica) = (super::sites::pair(&lab).await, foreign["vm"].clone());
     let protect = body!({"rules": [{"vms": [replica]}]});
     admin.site_update(site, protect).await.unwrap();
     foreign.insert("replica", replica);
-    let deleted = vm(&owner, "secret-deleted").await.id;
+    let deleted = vm(&owner, "secret-entry").await.id;
     owner.vm_delete(deleted).await.unwrap();
+    foreign.insert("entry", deleted.to_string());
     settle(&admin).await;
     let before = inventory(&owner).await;
     let absent = missing(&foreign);
@@ -296,11 +303,7 @@ async fn walk(project: &str) {
     ];
     let ids = foreign.values().filter(|id| !id.starts_with("00000000-"));
     let mut secrets: Vec<String> = ids.cloned().collect();
-    secrets.extend([
-        "secret-".to_owned(),
-        "theirs".to_owned(),
-        deleted.to_string(),
-    ]);
+    secrets.extend(["secret-".to_owned(), "theirs".to_owned()]);
     let assert_clean = |what: &str, text: &str| {
         let leak = secrets.iter().find(|secret| text.contains(*secret));
         assert_eq!(leak, None, "{what}: {text}");
@@ -372,6 +375,10 @@ async fn walk(project: &str) {
             "{text}"
         );
     }
+    let purge = eve
+        .trash_empty(body!({"entries": [trashed, deleted]}))
+        .await;
+    assert_eq!(super::code(purge), api::ErrorCode::NotFound);
     assert_eq!(inventory(&owner).await, before);
 
     let last = vm(&eve, "secret-vm").await.id;

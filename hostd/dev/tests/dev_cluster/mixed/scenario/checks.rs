@@ -8,6 +8,7 @@ use api::backups::VmBackupPhase;
 use api::hosts::HostPhase;
 use api::pools::PoolPhase;
 use api::tasks::TaskPhase;
+use api::trash::TrashEmpty;
 use api::vms::{Vm, VmIntent, VmPhase};
 use api::volumes::Volume;
 use hostd_testing::retry_within;
@@ -177,6 +178,23 @@ impl<S: Site> Scenario<'_, S> {
             self.api.task_wait(task, S::PATIENCE).await?;
             Ok(())
         })
+        .await?;
+        self.empty_trash().await
+    }
+
+    /// Makes deletions final. A host of the previous release has no trash.
+    async fn empty_trash(&self) -> Result<()> {
+        retry_within("the trash is empty", S::PATIENCE, async || {
+            let entries = match self.api.trash_list().await {
+                Err(error) if error.code() == Some(ErrorCode::NotFound) => Vec::new(),
+                list => Vec::from_iter(list?.items.iter().map(|it| it.id)),
+            };
+            if !entries.is_empty() {
+                let emptied = self.api.trash_empty(&TrashEmpty { entries }).await?;
+                self.api.task_wait(emptied.task, S::PATIENCE).await?;
+            }
+            Ok(())
+        })
         .await
     }
 
@@ -201,6 +219,7 @@ impl<S: Site> Scenario<'_, S> {
             let delete = async || Ok(self.api.vm_backup_delete(backup.id).await?.task);
             let task = retry_within("the deletion is accepted", S::PATIENCE, delete).await?;
             self.api.task_wait(task, S::PATIENCE).await?;
+            self.empty_trash().await?;
         }
         ensure!(self.backups.is_empty(), "lost backups: {:?}", self.backups);
         Ok(())

@@ -75,6 +75,27 @@ impl<S: Site> Scenario<'_, S> {
         Box::pin(self.step(Operation::Migrate, None, name)).await
     }
 
+    /// Deletes the undo points and replaced volumes, which would pin disks and occupy LUNs.
+    async fn discard_replaced(&self, name: &str) -> Result<()> {
+        retry_within("the replaced state is gone", S::PATIENCE, async || {
+            let snapshots = self.api.vm_snapshot_list(name).await?.items;
+            for point in snapshots.iter().filter(|it| it.undo) {
+                let deleted = self.api.vm_snapshot_delete(name, &point.name).await?;
+                self.api.task_wait(deleted.task, S::PATIENCE).await?;
+            }
+            // A host of an older release has no trash.
+            let trash = self.api.trash_list().await.map(|it| it.items);
+            let entries = Vec::from_iter(trash.iter().flatten().map(|it| it.id));
+            if !entries.is_empty() {
+                let request = api::trash::TrashEmpty { entries };
+                let emptied = self.api.trash_empty(&request).await?;
+                self.api.task_wait(emptied.task, S::PATIENCE).await?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
     async fn is_encrypted(&self, name: &str) -> Result<bool> {
         let vm = self.api.vm_get(name).await?;
         Ok(self.volume_of(&vm).await?.encrypted)
@@ -245,6 +266,9 @@ impl<S: Site> Scenario<'_, S> {
             );
         }
         self.exercise(name, alternative).await?;
+        if matches!(operation, Operation::Revert | Operation::RestoreInPlace) {
+            Box::pin(self.discard_replaced(name)).await?;
+        }
         ensure!(
             boot.is_none() || boot == self.site.boot_id(name),
             "`{name}` has restarted without a fault"

@@ -113,6 +113,7 @@ fn restore(
     let instance_id = stored.contents.instance_id.clone();
     let mut request = VmRestore {
         name: Some(free_name(&backup.vm_name, "boot-test", &step.state.vms)),
+        copy: true,
         instant: true,
         settings: test_policies(),
         ..VmRestore::default()
@@ -166,7 +167,7 @@ fn record(step: &mut Step<'_>, id: BackupId, result: Result<String, String>) {
 pub(crate) fn proceed(step: &mut Step<'_>) {
     for (id, mut test) in step.state.backups.boot_tests.clone() {
         let is_over = match &mut test.run {
-            None => step.state.backup(id).is_none(),
+            None => step.state.backup(id).is_none() || step.state.is_trashed(id.0),
             Some(run) => {
                 if !run.has_result
                     && let Some(result) = advance(step, run)

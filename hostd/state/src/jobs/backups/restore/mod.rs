@@ -15,12 +15,14 @@ pub(crate) mod attachments;
 pub(crate) mod boot_tests;
 pub(crate) mod disks;
 mod folders;
+mod identity;
 pub(crate) mod in_use;
 mod lineage;
 pub(crate) mod registration;
 mod settings;
 pub(crate) mod standby;
 mod storage;
+pub(crate) mod undo;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +47,7 @@ use crate::rules::{can, placement};
 use crate::transitions::networks::addresses;
 use crate::transitions::templates::{config, disk_name};
 use crate::transitions::vms::adoption::{Source, adopt};
-use crate::transitions::vms::{life, spec};
+use crate::transitions::vms::{life, snapshots, spec};
 use crate::transitions::{Step, pools, volumes};
 
 /// The fresh IDs and addresses of a restore.
@@ -72,6 +74,7 @@ pub(super) fn request(
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
     let (state, project, mut contents) = (&*step.state, step.project, stored.contents.clone());
+    identity::check(state, (backup, &contents), ids.vm, request)?;
     if !groups.is_empty() && request.settings.nics.is_some() {
         let message = "specify either `security_groups` or `settings.nics`";
         return Err(Refused::invalid(message, "change the request"));
@@ -134,7 +137,7 @@ fn begin(
     disks::check_destination(request.pool.as_ref(), request.local)?;
     let mut outcome = Outcome::default();
     step.atomically(|step| {
-        let (vm, needs) = match request.in_place {
+        let (mut vm, needs) = match request.in_place {
             true => (original(step.state, &contents)?, Vec::new()),
             false => create_vm(step, ids, near, request, (&contents, &config))?,
         };
@@ -166,6 +169,8 @@ fn begin(
         let mut config = contents::settings(&planned);
         (config.ovf_environment).clone_from(&request.settings.ovf_environment);
         let restore = Restore {
+            undo: undo::begin(step, &mut vm, request, ids.task)?,
+            uses_trash: undo::uses_trash(step, &vm, request, &replaces)?,
             backup: id,
             vm: vm.id,
             volumes,
@@ -201,6 +206,7 @@ fn original(state: &State, contents: &Contents) -> Result<VmRecord, Refused> {
             "restore the backup as a new VM",
         )
     })?;
+    snapshots::undo::not_expiring(state, vm)?;
     state.permits(Operation::RestoreInPlace, vm)?;
     // A scheduled backup that has not started waits for the restore.
     let yields = |job: &Job| {
@@ -396,6 +402,7 @@ pub(super) fn commit(
         true => standby::commit(step, plan, vm)?,
         false => replace_volumes(step, plan, vm)?,
     }
+    identity::commit(step, plan)?;
     let work = Work::Restore(Box::new(Restore {
         firmware: Some(firmware.clone()),
         ..plan.clone()
@@ -452,19 +459,23 @@ pub(super) fn finish(step: &mut Step<'_>, plan: &Restore) {
     // The protection can have been turned on since the request.
     let is_protected = (step.state.vm(plan.vm)).is_some_and(|it| it.deletion_protection);
     for id in replaced.filter(|_| plan.delete_replaced && !is_protected) {
-        if let Some(mut volume) = unused(step.state, *id) {
+        if plan.uses_trash {
+            undo::trash_replaced(step, *id);
+        } else if let Some(mut volume) = unused(step.state, *id) {
             step.note_deletion(id.0, "a restore has replaced it");
             volume.phase = VolumePhase::Deleting;
             step.put_volume(volume);
         }
     }
-    if let Some(vm) = step.state.vm(plan.vm).cloned() {
+    if let Some(mut vm) = step.state.vm(plan.vm).cloned() {
+        snapshots::undo::completed(step, &mut vm, plan.undo.as_ref());
         step.put_vm(vm);
     }
 }
 
 /// Deletes the volumes and the new VM of a restore that was not committed.
 pub(super) fn roll_back(step: &mut Step<'_>, plan: &Restore, fault: &Fault) {
+    undo::roll_back(step, plan, fault);
     if let Some(vm) = step.state.vm(plan.vm).cloned() {
         let is_untouched = vm.phase == VmPhase::Stopped && vm.generation == 0;
         match plan.is_new && is_untouched && vm.tasks.is_empty() {

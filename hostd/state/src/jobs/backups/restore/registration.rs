@@ -31,6 +31,7 @@ use crate::transitions::{self, Step, networks, volumes};
 
 const SEEDS: &str = "SSH keys, user data, answer files and OVF environments are not stored";
 const SNAPSHOTS: &str = "the stored snapshots do not match the disks; their data is kept, unnamed";
+const TRASHED: &str = "the VM was in the trash; its autostart is off";
 const FIRMWARE: &str = "no pool has UEFI variables or TPM state of the VM; a start creates them";
 
 /// The command that registers a VM.
@@ -68,7 +69,10 @@ impl Registration {
         let is_taken = state.vm(contents.vm).is_none() && state.project_of(contents.vm.0).is_some();
         let stored = state.stored_vm(&self.definition).filter(|_| !is_taken);
         let stored = stored.ok_or_else(|| Refused {
-            hint: "the VM is registered already".to_owned(),
+            hint: match state.is_trashed(contents.vm.0) {
+                true => "restore the VM from the trash".to_owned(),
+                false => "the VM is registered already".to_owned(),
+            },
             ..Refused::exists("VM", contents.vm)
         })?;
         if state.is_surveying() {
@@ -206,6 +210,10 @@ impl Registration {
         let owner = (contents.vm, step.project, step.restrictions);
         let omitted = settings::reconnect(state, owner, &contents, &restore, &mut config);
         warnings.extend(omitted);
+        if self.definition.trashed && self.request.settings.autostart.is_none() {
+            config.autostart = false;
+            warnings.push(TRASHED.to_owned());
+        }
         Ok((config, warnings))
     }
 
@@ -231,6 +239,10 @@ impl Registration {
         };
         state.permits(Operation::Register, &volume)?;
         let (name, owner) = (volume.name.clone(), state.volumes.project(volume.id.0));
+        if state.is_trashed(volume.id.0) {
+            let message = format!("volume `{name}` is in the trash");
+            return Err(Refused::in_use(message, "restore the volume first"));
+        }
         let is_used = super::unused(state, volume.id).is_none();
         if !state.is_shared(&volume)
             || ![project, ProjectId::DEFAULT].contains(&owner)

@@ -62,8 +62,8 @@ pub(super) fn for_request(
 /// Whether the backup's VM still exists, perhaps restored under another ID. A copy would compete
 /// with it for its host name and for the addresses that are set in the guest.
 pub(super) fn has_original(state: &State, contents: &Contents) -> bool {
-    let is_same = |vm: &&VmRecord| vm.id == contents.vm || Some(vm.uuid()) == contents.config.uuid;
-    (state.vms().filter(is_same)).any(|vm| vm.phase != VmPhase::Deleting)
+    super::identity::holders(state, contents)
+        .any(|vm| vm.phase != VmPhase::Deleting && !state.is_trashed(vm.id.0))
 }
 
 /// Gives the NICs of a restore in place the security groups and anti-spoofing that they have now. A
@@ -115,6 +115,7 @@ fn check_request(state: &State, request: &VmRestore) -> Result<(), Refused> {
             "a restore in place can override only memory, vCPUs, CPU model, nested virtualization, \
              boot, NICs and CD-ROMs"
         }
+        (false, Some(_)) if request.undo.is_some() => "`undo` requires `in_place`",
         (false, Some(_)) if request.delete_replaced => "`delete_replaced` requires `in_place`",
         _ if request.instant && request.delete_replaced => {
             "an instant restore cannot delete the replaced volumes, because it ends before the \

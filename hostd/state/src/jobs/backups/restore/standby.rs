@@ -93,6 +93,8 @@ pub(crate) fn request(
         allocated: BTreeSet::new(),
         replaces: Vec::new(),
         delete_replaced: false,
+        uses_trash: false,
+        undo: None,
     }));
     jobs::submit(step, Job::new(ids.task, vm.host, target, work)).map(drop)
 }
@@ -329,7 +331,7 @@ fn place(
     pools: &[Option<PoolId>],
 ) -> Result<VmRecord, Refused> {
     let state = &*step.state;
-    if let Some(twin) = state.vms().find(|it| Some(it.uuid()) == config.uuid) {
+    if let Some(twin) = state.live_vms().find(|it| Some(it.uuid()) == config.uuid) {
         return Err(Refused::in_use(
             format!("another VM already has the SMBIOS UUID {}", twin.uuid()),
             "delete the earlier copy of the VM at this site",

@@ -5,12 +5,13 @@ use api::ids::{ProjectId, TaskId};
 use api::names::Ref;
 use api::projects::ObjectKind;
 
-use super::{folders, settings};
+use super::{folders, identity, settings};
 use crate::jobs::backups::references;
 use crate::records::access::Restrictions;
 use crate::records::backups::{Contents, Restore};
-use crate::records::{State, VmRecord};
+use crate::records::{Feature, State, VmRecord};
 use crate::transitions::networks::addresses;
+use crate::transitions::vms::snapshots::undo;
 
 const DISCONNECTED: &str = "the unmapped NICs are disconnected, because the original VM exists";
 const HOST_DEVICES: &str = "PCI devices and shared folders are not part of this backup";
@@ -43,6 +44,12 @@ impl State {
         warnings.extend(addresses::conflicts(self, vm, &contents.assignments()));
         if request.in_place {
             self.warn_of_changes(vm, plan, &mut warnings);
+            warnings.extend(undo::eviction(vm, plan.undo.as_ref()));
+            let why = undo::why_final(self, plan.undo.as_ref());
+            let why = why.filter(|_| request.undo.is_some() || !self.has(Feature::UndoPoints));
+            warnings.extend(why.map(|why| {
+                format!("the present hardware, UEFI variables and TPM state are not kept: {why}")
+            }));
         } else {
             let config = &mut plan.config.clone();
             let owner = (vm.id, project, caller);
@@ -55,7 +62,10 @@ impl State {
             if is_cut_off && !request.keep_identity && settings::has_original(self, contents) {
                 warnings.push(DISCONNECTED.to_owned());
             }
-            warnings.extend((self.schedule_warning(contents)).filter(|_| request.keep_identity));
+            if request.keep_identity {
+                warnings.extend(self.schedule_warning(contents));
+                warnings.extend(identity::warning(self, contents, vm.id));
+            }
         }
         for folder in &plan.folders {
             let (tag, name) = (&folder.tag, &self.volume(folder.volume)?.name);
@@ -97,8 +107,13 @@ impl State {
             ));
         }
         for volume in (plan.replaces.iter().flatten()).filter_map(|id| self.volume(*id)) {
-            let fate = match vm.snapshots.include(volume.id) {
+            let is_kept = match plan.uses_trash {
+                true => vm.has_ordinary_snapshot_of(volume.id),
+                false => vm.snapshots.include(volume.id),
+            };
+            let fate = match is_kept {
                 true => "kept: snapshots include it",
+                false if plan.uses_trash => "moved to the trash",
                 false if plan.delete_replaced => "deleted",
                 false => continue,
             };

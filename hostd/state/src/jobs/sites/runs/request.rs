@@ -202,8 +202,15 @@ fn select<'a>(
         let message = format!("VM `{}`: {}", plans::vm_name(state, orphan), plans::ORPHAN);
         return Err(Refused::wrong_phase(message, "name the VMs to recover"));
     }
+    let is_trashed =
+        |it: &ReplicaRecord| plan.covers(it) && !it.is_owner() && state.is_trashed(it.vm.0);
     let (what, hint) = match (selected.is_empty(), is_failback) {
         (false, _) => return Ok(selected),
+        (true, true) if state.sites.parked.values().any(is_trashed) => (
+            "failed-over VM outside the trash",
+            "bring it back with `lqx trash restore`; or reprotect it at the other site, and use \
+             `lqx recovery failover --planned`",
+        ),
         (true, true) => (
             "VM that was failed over from this cluster",
             "to move other VMs here, use `lqx recovery failover --planned`",

@@ -96,7 +96,10 @@ fn obstacle(state: &State, vm: &VmRecord) -> Option<(String, &'static str)> {
             false => state.has_snapshots(volume),
         };
         if has_snapshots {
-            let cause = format!("volume `{name}` has LVM snapshots, which cannot be copied");
+            let mut cause = format!("volume `{name}` has LVM snapshots, which cannot be copied");
+            if let Some(point) = vm.undo_point_of(volume.id) {
+                cause += &format!(", including undo point `{}`", point.name);
+            }
             let remedy = match can_drop && state.retainer(volume.id).is_none() {
                 true => "delete the VM's snapshots first, or move the VM with `--drop-snapshots`",
                 false => "delete the VM's snapshots first",

@@ -13,7 +13,7 @@ use crate::records::encryption::{KeyLabel, alternate_id};
 use crate::records::files::Files;
 use crate::records::pools::datastore::Stage;
 use crate::records::volumes::moves::MoveMark;
-use crate::records::{Fault, Feature, Outcome, PoolRecord, Refused, VolumeRecord};
+use crate::records::{Fault, Feature, Outcome, PoolRecord, Refused, State, VolumeRecord};
 use crate::rules::conflicts::Operation;
 use crate::rules::vms::failover::HOSTS_MIN;
 use crate::transitions::volumes::held;
@@ -136,13 +136,10 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
     }
 }
 
-pub(super) fn detach(
-    step: &mut Step<'_>,
-    pool: &PoolRecord,
-    task: TaskId,
-) -> Result<Outcome, Refused> {
-    let (state, id) = (&*step.state, pool.id);
-    if let Some(vm) = state.vms().find(|vm| state.has_data_in(vm, id)) {
+/// Refuses while anything outside the trash uses the datastore.
+pub(crate) fn check_detachable(state: &State, pool: &PoolRecord) -> Result<(), Refused> {
+    let id = pool.id;
+    if let Some(vm) = state.live_vms().find(|vm| state.has_data_in(vm, id)) {
         let hint = match state.uses(vm, id) {
             true => "delete the VM without its volumes, or detach its disks",
             false => "delete the VM's snapshots first",
@@ -152,11 +149,19 @@ pub(super) fn detach(
             hint,
         ));
     }
-    let volumes = state.volumes().filter(|it| it.pool == Some(id));
+    let mut volumes = state.live_volumes().filter(|it| it.pool == Some(id));
+    volumes.try_for_each(|volume| state.permits(Operation::DetachPool, volume))
+}
+
+pub(crate) fn detach(
+    step: &mut Step<'_>,
+    pool: &PoolRecord,
+    task: TaskId,
+) -> Result<Outcome, Refused> {
+    let (state, id) = (&*step.state, pool.id);
+    check_detachable(state, pool)?;
+    let volumes = state.live_volumes().filter(|it| it.pool == Some(id));
     let volumes: Vec<VolumeRecord> = volumes.cloned().collect();
-    for volume in &volumes {
-        state.permits(Operation::DetachPool, volume)?;
-    }
     step.atomically(|step| {
         for volume in &volumes {
             step.remove_volume(volume);

@@ -12,6 +12,7 @@ use super::change::Edited;
 use super::{ReplicationChange, monitors, plan};
 use crate::records::pools::replicated::{CephKeys, DiskPhase, Layout, Settings, Stage};
 use crate::records::{Fault, Outcome, PoolRecord, Refused, VmRecord};
+use crate::rules::trash_space::Container;
 use crate::transitions::images::superseded;
 use crate::transitions::{Step, pools, volumes};
 
@@ -137,6 +138,7 @@ pub(super) fn abandon(
         ));
     }
     drop(vms);
+    step.may_remove(&format!("pool `{name}`"), Container::Pool(id))?;
     step.atomically(|step| {
         edited.layout.stage = Stage::Recovering;
         edited.put(step);

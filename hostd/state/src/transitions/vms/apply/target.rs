@@ -16,7 +16,7 @@ use crate::records::{Refused, State, VmRecord};
 use crate::rules::can;
 use crate::rules::vms::{follow, hardware};
 use crate::transitions::vms::{life, seeds, spec};
-use crate::transitions::{Step, volumes};
+use crate::transitions::{Step, trash};
 
 /// The tasks that delete volumes are numbered from here on, above those of a job's steps.
 const FIRST_DELETION: u32 = 1 << 16;
@@ -137,7 +137,7 @@ impl Target {
             // The protection can have been turned on since the request.
             (step.state.vm(vm)).map_or(Ok(()), |it| can::delete_data(step.state, it))?;
             let deletion = subtask(task, number);
-            volumes::delete(step, *volume, deletion)?;
+            trash::delete_volume(step, *volume, deletion)?;
             step.task_adopt(deletion, task);
         }
         Ok(())

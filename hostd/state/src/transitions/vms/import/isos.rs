@@ -37,7 +37,7 @@ pub(super) fn drives(
             let is_usable = is_available && step.state.images.in_scope(image.id.0);
             image.kind == ImageKind::Iso && image.sha256 == iso.sha256 && is_usable
         };
-        let existing = step.state.images().chain(&created).find(is_same);
+        let existing = step.state.live_images().chain(&created).find(is_same);
         if let Some(image) = existing.map(|image| image.id) {
             drives.push(Cdrom { image: Some(image) });
             continue;

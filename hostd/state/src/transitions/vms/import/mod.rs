@@ -298,7 +298,7 @@ pub(crate) fn wanted(
         // Most such guests also boot without it. The preview reports the loss.
         nested_virtualization: appliance.nested_virtualization
             && state.compute_hosts().any(cpu::can_nest),
-        uuid: uuid.filter(|uuid| state.vms().all(|other| other.uuid() != *uuid)),
+        uuid: uuid.filter(|uuid| state.live_vms().all(|other| other.uuid() != *uuid)),
         notes: appliance.notes.clone(),
         ovf_environment: environment::document(appliance, import)?,
         ..VmCreate::new(import.name.clone(), memory, boot)

@@ -75,6 +75,7 @@ pub(crate) fn request(
     let after = spec
         .drop_snapshots
         .then(|| rules::vms::migration::without_snapshots(step.state, &vm));
+    super::snapshots::undo::may_drop_all(step, &vm, after.as_ref())?;
     let judged = after.as_ref().unwrap_or(&vm);
     let to = verdict::destination_with(step.state, judged, host.as_ref(), pool, Reserve::Keep)?;
     begin(step, vm, task, to, pool, spec.bytes_per_second)?;

@@ -96,19 +96,10 @@ fn begin(step: &mut Step<'_>, id: VmId, snapshot: &SnapshotRecord) {
         other.dropped &= other.number != snapshot.number;
         other.hidden &= other.number != snapshot.number;
     }
+    let name = snapshot.name.clone();
     vm.snapshots.work = Some(SnapshotWork {
-        task,
-        act: SnapshotAct::Delete,
-        name: snapshot.name.clone(),
-        number: snapshot.number,
         ran: vm.is_up(),
-        state: None,
-        skip_freeze: false,
-        planned: None,
-        temporary: false,
-        firmware_files: 0,
-        description: String::new(),
-        lifetime: Default::default(),
+        ..SnapshotWork::new(task, SnapshotAct::Delete, name, snapshot.number)
     });
     step.put_vm(vm);
 }

@@ -7,7 +7,7 @@ use api::vms::MachineType;
 use api::vms::VM_SETTINGS;
 use serde_json::Value;
 
-use super::hardware;
+use super::{hardware, undo};
 use crate::records::vms::snapshots::{Settings, SnapshotAct};
 use crate::records::{State, VmRecord, json};
 
@@ -23,6 +23,9 @@ pub(crate) fn of_revert(state: &State, vm: VmId) -> Option<SnapshotRevertPreview
         None => vec!["any other hardware, which this older snapshot has not recorded".to_owned()],
     };
     preview.warnings.extend(unnoticed_revert(vm));
+    let keeping = vm.snapshots.work.as_ref()?.undo.as_ref();
+    preview.warnings.extend(undo::eviction(vm, keeping));
+    preview.irreversible = undo::why_final(state, keeping);
     Some(preview)
 }
 

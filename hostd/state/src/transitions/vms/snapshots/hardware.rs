@@ -107,8 +107,8 @@ fn with_disks(
     if !state.has(Feature::WholeSnapshots) || is_of(state, old, snapshot).is_ok() {
         return Ok(vm);
     }
-    (vm.disks).retain(|it| it.read_only || snapshot.includes(it.volume));
-    let disks = snapshot.disks.iter().enumerate();
+    (vm.disks).retain(|it| it.read_only || snapshot.attaches(it.volume));
+    let disks = (snapshot.disks.iter().enumerate()).filter(|it| snapshot.attaches(it.1.volume));
     for (index, disk) in disks.filter(|it| old.retained().contains(&it.1.volume)) {
         let volume = Ref::Id(disk.volume.0);
         let mut recorded = snapshot.settings.iter().flat_map(|it| &it.config.disks);

@@ -13,6 +13,7 @@
 pub(crate) mod automatic;
 pub(crate) mod differences;
 pub(crate) mod hardware;
+pub(crate) mod undo;
 
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;
@@ -48,8 +49,8 @@ pub(crate) fn ask(
     request(step, id, task, act, name, (memory, skip_freeze), None)
 }
 
-/// With `restore`, a revert may change the VM's devices. The exception is `discard_memory` without
-/// any value of `hardware`, which the daemon logs for a caller who may not configure the VM.
+/// With `restore`, a revert may change the VM's devices. The exception is `discard_memory` or `undo`
+/// without any value of `hardware`, which the daemon logs for a caller who may not configure the VM.
 pub(crate) fn request(
     step: &mut Step<'_>,
     id: VmId,
@@ -60,6 +61,7 @@ pub(crate) fn request(
     restore: Option<SnapshotRevert>,
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
+    undo::not_expiring(step.state, &vm)?;
     let operation = match act {
         SnapshotAct::Take => Operation::Snapshot,
         SnapshotAct::Revert => Operation::Revert,
@@ -81,49 +83,24 @@ pub(crate) fn request(
     if let Some(snapshot) = known.filter(|_| act != SnapshotAct::Take) {
         rules::vms::snapshots::reaches_retained(step.state, &vm, snapshot)?;
     }
-    let mut planned = None;
+    let (mut planned, mut keeping) = (None, undo::Plan::default());
     let number = match (act, known) {
         (SnapshotAct::Take, Some(_)) => return Err(Refused::exists("snapshot", name)),
         (SnapshotAct::Take, None) => {
             takes(step.state, &vm)?;
-            // An adopted volume may have native snapshots, whose numbers its record reserves.
-            let volumes = written(&vm).filter_map(|id| step.state.volume(id));
-            let native = volumes.filter(|it| {
-                step.state.has(Feature::Survey) && !step.state.pool_properties(it.pool).has_chains()
-            });
-            native.fold(vm.snapshots.last.saturating_add(1), |most, it| {
-                most.max(it.files.next())
-            })
+            next_number(step.state, &vm, written(&vm))
         }
         (SnapshotAct::Revert | SnapshotAct::Delete, None) => {
             return Err(Refused::not_found("snapshot", name));
         }
         (SnapshotAct::Revert, Some(snapshot)) => {
-            is_whole(snapshot)?;
-            if let Some(spec) = restore.filter(|it| it.hardware.is_some() || !it.discard_memory) {
-                planned = hardware::for_revert(step, &vm, snapshot, spec)?;
-            }
-            let target = planned.as_deref().unwrap_or(&vm);
-            is_of(step.state, target, snapshot)?;
-            not_growing(step.state, operation, snapshot)?;
-            // The snapshot's UEFI variables and TPM state may be in the other location.
-            step.state.no_stray_state(&vm, |_| true)?;
-            if vm.is_up() || vm.phase == VmPhase::Suspended {
-                rules::vms::snapshots::check_revert(step.state, &vm, snapshot)?;
-            }
-            if snapshot.state == SnapshotState::Memory {
-                passthrough::can_be_saved(&vm)?;
-            }
-            if let Some(machine) = &snapshot.machine {
-                machine.fits(target, name)?;
-                let mut planned = target.clone();
-                machine.put_back(step.state, &mut planned);
-                step.restrictions
-                    .check_vm(step.state, Some(&vm), &planned)?;
-            }
+            planned = plan_revert(step, &vm, snapshot, restore)?;
+            let asked = restore.and_then(|it| it.undo);
+            keeping = undo::plan(step, &vm, undo::Before::Revert(snapshot), asked)?;
             snapshot.number
         }
         (SnapshotAct::Delete, Some(snapshot)) => {
+            undo::may_drop(step, snapshot)?;
             if step.state.has(Feature::WholeSnapshots)
                 && !snapshot.hidden
                 && has_branches(step.state, snapshot)
@@ -141,7 +118,8 @@ pub(crate) fn request(
     };
     step.task_begin(task, kind, id.0)?;
     vm.tasks.push(task);
-    vm.snapshots.last = vm.snapshots.last.max(number);
+    vm.snapshots.last =
+        (keeping.take.as_ref()).map_or(vm.snapshots.last.max(number), |it| it.number);
     for snapshot in &mut vm.snapshots.taken {
         snapshot.deleting |= act == SnapshotAct::Delete && snapshot.name == *name;
     }
@@ -166,24 +144,62 @@ pub(crate) fn request(
     vm.snapshots.work = Some(SnapshotWork {
         ran,
         state,
-        task,
-        act,
-        name: name.clone(),
-        number,
         skip_freeze,
         planned,
-        temporary: false,
-        firmware_files: 0,
-        description: String::new(),
-        lifetime: Default::default(),
+        first: keeping.take.map(Box::new),
+        undo: keeping.undo,
+        ..SnapshotWork::new(task, act, name.clone(), number)
     });
     step.put_vm(vm);
     Ok(Outcome::task(id.0, task))
 }
 
-/// Each of its disks is there, and can lie on one file more.
+/// Validates a revert, and returns the VM that results if its devices change.
+fn plan_revert(
+    step: &Step<'_>,
+    vm: &VmRecord,
+    snapshot: &SnapshotRecord,
+    restore: Option<SnapshotRevert>,
+) -> Result<Option<Box<VmRecord>>, Refused> {
+    is_whole(snapshot)?;
+    let configures =
+        |it: &SnapshotRevert| it.hardware.is_some() || (!it.discard_memory && it.undo.is_none());
+    let planned = match restore.filter(configures) {
+        Some(spec) => hardware::for_revert(step, vm, snapshot, spec)?,
+        None => None,
+    };
+    let target = planned.as_deref().unwrap_or(vm);
+    is_of(step.state, target, snapshot)?;
+    not_growing(step.state, Operation::Revert, snapshot)?;
+    // The snapshot's UEFI variables and TPM state may be in the other location.
+    step.state.no_stray_state(vm, |_| true)?;
+    if vm.is_up() || vm.phase == VmPhase::Suspended {
+        rules::vms::snapshots::check_revert(step.state, vm, snapshot)?;
+    }
+    if snapshot.state == SnapshotState::Memory {
+        passthrough::can_be_saved(vm)?;
+    }
+    if let Some(machine) = &snapshot.machine {
+        machine.fits(target, &snapshot.name)?;
+        let mut planned = target.clone();
+        machine.put_back(step.state, &mut planned);
+        step.restrictions.check_vm(step.state, Some(vm), &planned)?;
+    }
+    Ok(planned)
+}
+
+/// An adopted volume may have native snapshots, whose numbers its record reserves.
+fn next_number(state: &State, vm: &VmRecord, volumes: impl Iterator<Item = VolumeId>) -> u32 {
+    let native = (volumes.filter_map(|id| state.volume(id)))
+        .filter(|it| state.has(Feature::Survey) && !state.pool_properties(it.pool).has_chains());
+    native.fold(vm.snapshots.last.saturating_add(1), |most, it| {
+        most.max(it.files.next())
+    })
+}
+
+/// Refuses unless the VM can have one more ordinary snapshot.
 fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
-    if vm.snapshots.taken.len() >= SNAPSHOTS_MAX {
+    if vm.snapshots.ordinary().count() >= SNAPSHOTS_MAX {
         return Err(Refused::exhausted(
             format!(
                 "VM `{}` has reached the limit of {SNAPSHOTS_MAX} snapshots",
@@ -192,23 +208,29 @@ fn takes(state: &State, vm: &VmRecord) -> Result<(), Refused> {
             "delete a snapshot that is no longer needed",
         ));
     }
-    for id in written(vm) {
-        let volume = state.volume(id);
-        let volume = volume.ok_or_else(|| Refused::not_found("volume", id))?;
-        state.permits(Operation::Snapshot, volume)?;
-        state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
-        if volume.files.chain(volume.files.head()).len() >= DEPTH_MAX {
-            return Err(Refused::exhausted(
-                format!(
-                    "volume `{}` has reached the limit of {} snapshots in a chain",
-                    volume.name,
-                    DEPTH_MAX - 1
-                ),
-                "delete a snapshot in the chain",
-            ));
-        }
+    written(vm).try_for_each(|id| can_include(state, vm, id))
+}
+
+/// Refuses unless the volume is ready, and can have one more snapshot.
+fn can_include(state: &State, vm: &VmRecord, id: VolumeId) -> Result<(), Refused> {
+    let volume = state.volume(id);
+    let volume = volume.ok_or_else(|| Refused::not_found("volume", id))?;
+    state.permits(Operation::Snapshot, volume)?;
+    state.pool_supports(volume.pool, PoolFeature::Snapshots)?;
+    if volume.files.chain(volume.files.head()).len() < DEPTH_MAX {
+        return Ok(());
     }
-    Ok(())
+    let hint = "delete a snapshot in the chain";
+    Err(Refused::exhausted(
+        format!(
+            "volume `{}` has reached the limit of {} snapshots in a chain",
+            volume.name,
+            DEPTH_MAX - 1
+        ),
+        (vm.undo_point_of(id)).map_or(hint.to_owned(), |it| {
+            format!("{hint}; if deleted ones remain, {}", vm.how_to_pass(it))
+        }),
+    ))
 }
 
 pub(crate) fn is_whole(snapshot: &SnapshotRecord) -> Result<(), Refused> {
@@ -237,6 +259,7 @@ pub(crate) fn is_of(
     snapshot: &SnapshotRecord,
 ) -> Result<(), Refused> {
     let mut had: Vec<VolumeId> = snapshot.disks.iter().map(|disk| disk.volume).collect();
+    had.retain(|it| snapshot.attaches(*it));
     let mut has: Vec<VolumeId> = written(vm).collect();
     had.order();
     has.order();
@@ -288,14 +311,18 @@ fn hide(
     let new = new.ok().filter(|it| vm.snapshots.named(it).is_none());
     let new = new.ok_or_else(|| Refused::exists("task", task))?;
     step.task_begin(task, TaskKind::VmSnapshotDelete, id)?;
+    conceal(&mut vm, name, new);
+    step.put_vm(vm);
+    step.task_succeeded(task);
+    Ok(Outcome::task(id, task))
+}
+
+fn conceal(vm: &mut VmRecord, name: &Name, new: Name) {
     vm.snapshots.unlink(name);
     if let Some(snapshot) = vm.snapshots.taken.iter_mut().find(|it| it.name == *name) {
         (snapshot.name, snapshot.hidden, snapshot.settings) = (new, true, None);
         snapshot.lifetime = Default::default();
     }
-    step.put_vm(vm);
-    step.task_succeeded(task);
-    Ok(Outcome::task(id, task))
 }
 
 /// Whether a request to delete a snapshot that is not hidden would be accepted.
@@ -361,11 +388,15 @@ pub(crate) fn observed(
 ) -> Result<Outcome, Refused> {
     let mut vm = life::get(step, id)?;
     let void = Ok(Outcome::object(id.0));
-    let waits = vm.snapshots.work.take().filter(|work| work.task == task);
+    let waits = (vm.snapshots.work.take()).filter(|work| work.stage().task == task);
     // Told twice.
     let Some(work) = waits else {
         return void;
     };
+    if work.first.is_some() {
+        undo::observed(step, vm, work, report);
+        return void;
+    }
     match report {
         Report::Progress(progress) => {
             step.task_progress(task, *progress);
@@ -374,7 +405,10 @@ pub(crate) fn observed(
         Report::Ready => {
             match work.act {
                 SnapshotAct::Take => taken(step, &mut vm, &work, held),
-                SnapshotAct::Revert => reverted(step, &mut vm, &work),
+                SnapshotAct::Revert => {
+                    reverted(step, &mut vm, &work);
+                    undo::completed(step, &mut vm, work.undo.as_ref());
+                }
                 SnapshotAct::Delete => deleted(step, &mut vm, &work),
             }
             let has_hidden = vm.snapshots.taken.iter().any(|it| it.hidden);
@@ -392,8 +426,14 @@ pub(crate) fn observed(
             let differs = fault.code == intents::VOLUME_CHANGED && step.state.has(Feature::Intents);
             if work.act != SnapshotAct::Delete && !differs {
                 // Of the files that were to come some may be there.
-                let volumes = written(work.planned.as_deref().unwrap_or(&vm));
-                each(step, volumes.collect(), |volume| volume.files.skip());
+                let mut volumes = Vec::from_iter(written(work.planned.as_deref().unwrap_or(&vm)));
+                volumes.extend(
+                    vm.snapshots
+                        .named(&work.name)
+                        .iter()
+                        .flat_map(|it| &it.detached),
+                );
+                each(step, volumes, |volume| volume.files.skip());
             }
             if work.act == SnapshotAct::Revert && step.state.has(Feature::PoolSnapshots) {
                 // An earlier attempt may have reverted block volumes, whose records do not show it.
@@ -436,10 +476,14 @@ pub(crate) fn observed(
 }
 
 pub(crate) fn firmware_kept(step: &mut Step<'_>, task: TaskId, files: u8) -> Option<()> {
-    let is_its = |it: &SnapshotWork| it.task == task;
+    let is_its = |it: &SnapshotWork| it.stage().task == task;
     let is_owner = |it: &&VmRecord| it.snapshots.work.as_ref().is_some_and(is_its);
     let mut vm = step.state.vms().find(is_owner)?.clone();
-    vm.snapshots.work.as_mut()?.firmware_files = files;
+    let work = vm.snapshots.work.as_mut()?;
+    match &mut work.first {
+        Some(first) => first.firmware_files = files,
+        None => work.firmware_files = files,
+    }
     step.put_vm(vm);
     Some(())
 }
@@ -457,7 +501,7 @@ fn each(step: &mut Step<'_>, volumes: Vec<VolumeId>, change: impl Fn(&mut Volume
 }
 
 fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool) {
-    let volumes: Vec<VolumeId> = written(vm).collect();
+    let volumes = work.volumes_to_take(vm);
     let frozen = volumes.iter().filter_map(|id| step.state.volume(*id));
     let disks = frozen.map(|volume| FrozenDisk {
         volume: volume.id,
@@ -489,6 +533,8 @@ fn taken(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork, held: bool
         firmware_files: work.firmware_files,
         description: work.description.clone(),
         lifetime: work.lifetime,
+        undo: work.is_undo_point,
+        detached: work.detached.clone(),
     };
     vm.snapshots.taken.push(snapshot);
     each(step, volumes, |volume| {
