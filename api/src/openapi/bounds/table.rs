@@ -115,6 +115,7 @@ const RANGES: &[Bound] = &[
     range("ScsiAddress", "controller", 0, 3),
     range("ScsiAddress", "target", 0, 63).hint("choose a target within this range, other than 7"),
     range("ShutdownRequest", "guest_timeout_seconds", 1, shutdown::GUEST_TIMEOUT_SECONDS_MAX as u64),
+    range("TrashSettingsUpdate", "retention_hours undo_hours", 0, crate::trash::HOURS_MAX as u64),
     range("UpsPolicy", "guest_timeout_seconds", 1, shutdown::GUEST_TIMEOUT_SECONDS_MAX as u64),
     range("UpsPolicy", "runtime_seconds", 0, crate::ups::RUNTIME_SECONDS_MAX as u64),
     bytes("ClusterUpdateStart", "sha256", 64),
