@@ -87,6 +87,8 @@ pub struct Wish {
     pub mode: Mode,
     pub limits: Limits,
     pub attempts_max: u32,
+    /// The highest level that the host offers.
+    pub level: u32,
     pub name: &'static str,
     pub launcher: FakeLauncher,
     pub volumes: FakeVolumes,
@@ -99,6 +101,7 @@ impl Default for Wish {
             limits: Limits::default(),
             // Most tests share one address; the throttle has a test of its own.
             attempts_max: 1000,
+            level: LEVEL,
             name: "lqx-test",
             launcher: FakeLauncher::default(),
             volumes: FakeVolumes::default(),
@@ -115,7 +118,7 @@ impl Lab {
         let dir = tempfile::tempdir().unwrap();
         let host = HostId::mint();
         let cluster = match wish.mode {
-            Mode::Run => Some(cluster(&dir, host).await),
+            Mode::Run => Some(cluster(&dir, host, wish.level).await),
             Mode::Install => None,
         };
         Self::serve(wish, dir, host, cluster, Routers::default()).await
@@ -134,7 +137,7 @@ impl Lab {
         self.shutdown().await;
         assert!(hostd::joining::carry_out(dir.path()).unwrap());
         std::fs::remove_file(dir.path().join("api.sock")).unwrap();
-        let cluster = cluster(&dir, host).await;
+        let cluster = cluster(&dir, host, wish.level).await;
         Self::serve(wish, dir, host, Some(cluster), Routers::default()).await
     }
 
@@ -383,7 +386,7 @@ impl Drop for Lab {
     }
 }
 
-async fn cluster(dir: &TempDir, host: HostId) -> Cluster {
+async fn cluster(dir: &TempDir, host: HostId, level: u32) -> Cluster {
     let config = ClusterConfig {
         dir: dir.path().join("raft"),
         host,
@@ -393,7 +396,7 @@ async fn cluster(dir: &TempDir, host: HostId) -> Cluster {
         // One host alone leads at once; with another one beside it, nobody is lost because the machine is busy.
         election_min: Duration::from_secs(1),
         election_max: Duration::from_secs(2),
-        level: LEVEL,
+        level,
         lease: Duration::from_secs(5),
     };
     let cluster = Cluster::start(config).await.unwrap();

@@ -30,7 +30,11 @@ async fn a_member_sees_who_deleted_a_vm_of_the_project_and_nothing_else() {
     let all = TimelineQuery::default();
     assert_eq!(
         lines(&ann, &all).await,
-        ["Delete VM fin-app by admin", "Create VM fin-app by ann"]
+        [
+            "Moved to the trash fin-app by admin",
+            "Delete VM fin-app by admin",
+            "Create VM fin-app by ann"
+        ]
     );
     let everything = lines(&admin, &all).await;
     assert!(everything.contains(&"Create VM secret by admin".to_owned()));

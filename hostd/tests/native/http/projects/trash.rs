@@ -8,7 +8,7 @@ use api::endpoints::{self, BodyKind, Method, Modes};
 use api::users::Role;
 use serde_json::json;
 
-use super::super::lab::Lab;
+use super::super::lab::{Lab, Wish};
 use super::super::raw::Raw;
 use super::{body, cluster, code, grant, in_project, member, populate, vm};
 
@@ -212,7 +212,11 @@ async fn a_vm_in_the_trash_keeps_its_schedule_and_does_not_hold_a_role() {
 
 #[tokio::test]
 async fn below_the_level_of_the_trash_an_operators_deletion_is_final() {
-    let lab = Lab::new().await;
+    let wish = Wish {
+        level: 7,
+        ..Wish::default()
+    };
+    let lab = Lab::wish(wish).await;
     let admin = lab.admin().await;
     let raise = hostd_state::Command::LevelRaise { level: 7 };
     let meta = hostd_state::Meta::host(api::units::Millis::now());
