@@ -60,3 +60,23 @@ fn an_operator_undoes_deletions_and_only_an_administrator_destroys() {
     lab.prints(0, "trash settings --keep 0 --undo 36h", "36 h");
     operator(0, "vm delete web", "this deletion is final");
 }
+
+#[test]
+fn another_vm_takes_a_volume_from_the_snapshots_of_a_deleted_one() {
+    let lab = Lab::start(1);
+    let contents = vec![7; 1 << 20];
+    fs::write(lab.file("disk.raw"), &contents).unwrap();
+    lab.ok("network create lan --subnet 10.77.0.0/24");
+    for name in ["web", "db"] {
+        lab.ok(&format!(
+            "vm create {name} --memory 64M --image disk.raw --network lan"
+        ));
+    }
+    lab.ok("vm snapshot create web before");
+    lab.ok("vm delete web");
+    lab.ok("vm disk add db web-disk0");
+    lab.ok("volume export web-disk0 out.raw");
+    assert!(fs::read(lab.file("out.raw")).unwrap() == contents);
+    lab.prints(0, "trash restore web", "attached to another VM");
+    assert!(lab.names("vm snapshot list web").is_empty());
+}

@@ -11,10 +11,20 @@ use uuid::Uuid;
 
 use crate::records::access::ObjectId;
 use crate::records::vms::snapshots::written;
+use crate::records::volumes::on_demand::Origin;
 use crate::records::{Reason, Refused, State, VmRecord, VolumeRecord, usage};
 use crate::rules::conflicts::Operation;
 
 impl VolumeRecord {
+    /// The backup from which blocks of this volume are still to be copied.
+    pub(crate) fn needed_backup(&self) -> Option<BackupId> {
+        let is_alive = matches!(self.phase, VolumePhase::Creating | VolumePhase::Ready);
+        match self.on_demand.as_ref().filter(|_| is_alive)?.origin {
+            Origin::Backup { backup, .. } => Some(backup),
+            Origin::Import { .. } => None,
+        }
+    }
+
     /// The image that must exist for this volume. A pool has its own copy of a clone's base.
     fn needed_image(&self) -> Option<ImageId> {
         let base = self.linked_to().filter(|_| self.pool.is_none());
@@ -82,7 +92,9 @@ impl State {
             all.extend(vm.volumes().chain(free.map(|it| it.0)).map(|it| it.0));
             all.extend(usage::images(vm).map(|it| it.0));
         }
-        let base = self.volume(VolumeId(id)).and_then(|it| it.needed_image());
+        let volume = self.volume(VolumeId(id));
+        all.extend(volume.and_then(|it| it.needed_backup()).map(|it| it.0));
+        let base = volume.and_then(|it| it.needed_image());
         let template = self.templates.all.get(id).into_iter();
         let images = template.flat_map(|it| it.images()).chain(base);
         all.extend(images.map(|it| it.0));
@@ -156,6 +168,11 @@ impl State {
             .collect()
     }
 
+    /// The volumes that are being copied from a backup, in the trash or not.
+    pub(crate) fn copies_of_backup(&self, id: BackupId) -> impl Iterator<Item = &VolumeRecord> {
+        (self.volumes()).filter(move |it| it.needed_backup() == Some(id))
+    }
+
     /// Whether the final deletion of an object has begun.
     pub(crate) fn is_being_deleted(&self, id: Uuid) -> bool {
         (self.vm(VmId(id))).is_some_and(|it| it.phase == VmPhase::Deleting)
@@ -210,6 +227,9 @@ impl State {
         }
         let mut users = self.image_users(ImageId(id));
         users.extend(self.deleted_user(VolumeId(id)).map(|it| it.id.0));
+        if entry.kind == ObjectKind::Backup {
+            users.extend(self.copies_of_backup(BackupId(id)).map(|it| it.id.0));
+        }
         users.into_iter().find_map(|user| {
             let user = self.trash_entry(user)?.with.unwrap_or(user);
             let other = self.trash_entry(user)?;

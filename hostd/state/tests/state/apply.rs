@@ -223,11 +223,10 @@ fn only_a_volume_that_was_created_for_the_vm_is_deleted_and_only_on_request() {
     "#]]
     .assert_eq(&changes(&mut world, spec.clone()));
     apply(&mut world, spec);
-    let phase = |text| world.state.volume(volume_id(text)).unwrap().phase;
-    assert_eq!(
-        [phase("os"), phase("data")],
-        [VolumePhase::Deleting, VolumePhase::Ready]
-    );
+    let is_in_trash = |text| world.state.trash_view(volume_id(text).0).is_some();
+    assert_eq!([is_in_trash("os"), is_in_trash("data")], [true, false]);
+    let data = world.state.volume(volume_id("data")).unwrap();
+    assert_eq!(data.phase, VolumePhase::Ready);
     // The new disk takes the place of the old one in the boot order.
     expect![[r#"1 vCPUs, 256 MiB, [new], [lan=10.77.0.9/24], [{"disk":0},{"nic":0}], notes """#]]
         .assert_eq(&shape(&world));

@@ -293,8 +293,12 @@ pub(super) fn verify(
     jobs::submit(step, Job::new(task, host, target, work))
 }
 
-/// A backup that nothing uses or protects.
-pub(crate) fn deletable(state: &State, id: BackupId) -> Result<&BackupRecord, Refused> {
+/// A backup that nothing uses or protects. Only the volumes that `counts` accepts are its users.
+pub(crate) fn deletable<'a>(
+    state: &'a State,
+    id: BackupId,
+    counts: &dyn Fn(uuid::Uuid) -> bool,
+) -> Result<&'a BackupRecord, Refused> {
     let backup = get(state, id)?;
     if let Some(job) = state.job_of_backup(id) {
         return Err(Refused::in_use(
@@ -302,7 +306,7 @@ pub(crate) fn deletable(state: &State, id: BackupId) -> Result<&BackupRecord, Re
             "wait for the task to finish, or cancel the task",
         ));
     }
-    if let Some(volume) = state.copy_of_backup(id) {
+    if let Some(volume) = state.copies_of_backup(id).find(|it| counts(it.id.0)) {
         let what = format!("backup `{}`", backup.name);
         return Err(in_use::refusal(&what, volume));
     }
@@ -321,7 +325,7 @@ pub(crate) fn delete(
     task: TaskId,
     host: HostId,
 ) -> Result<Outcome, Refused> {
-    let backup = deletable(step.state, id)?;
+    let backup = deletable(step.state, id, &|_| true)?;
     if backup.stored.is_some() {
         let job = Job::new(
             task,

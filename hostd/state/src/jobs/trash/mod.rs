@@ -99,8 +99,10 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &TrashChange) -> Result<Outcome
 }
 
 fn delete_backup(step: &mut Step<'_>, id: BackupId, task: TaskId) -> Result<Outcome, Refused> {
-    let backup = catalog::deletable(step.state, id)?;
-    if trash::is_off(step.state) || backup.stored.is_none() || backup.is_partly_deleted() {
+    let state = &*step.state;
+    let backup = catalog::deletable(state, id, &|it| !state.is_trashed(it))?;
+    let is_final = trash::is_off(state) || backup.stored.is_none() || backup.is_partly_deleted();
+    if is_final && state.copy_of_backup(id).is_none() {
         let host = purging::worker(step.state)?;
         return catalog::delete(step, id, task, host);
     }

@@ -178,7 +178,11 @@ fn start(step: &mut Step<'_>, kind: ObjectKind, id: Uuid) -> Result<Option<TaskI
 fn start_backups(step: &mut Step<'_>) {
     let mut targets = BTreeMap::<_, Vec<BackupId>>::new();
     for id in waiting(step.state, ObjectKind::Backup) {
-        match catalog::deletable(step.state, BackupId(id)).map(|it| it.target) {
+        let state = &*step.state;
+        let backup = catalog::deletable(state, BackupId(id), &|it| !state.is_purging(it));
+        match backup.map(|it| it.target) {
+            // The volumes that are being copied from the backup go first.
+            Ok(_) if state.copy_of_backup(BackupId(id)).is_some() => {}
             Ok(target) => targets.entry(target).or_default().push(BackupId(id)),
             Err(refused) => started(step, id, Err(refused)),
         }

@@ -340,3 +340,42 @@ fn a_boot_test_fails_when_its_vm_stops() {
     assert!(test.unwrap().message.starts_with("the VM stopped"));
     assert_eq!(world.vm(COPY).phase, VmPhase::Deleting);
 }
+
+#[test]
+fn a_backup_follows_its_incomplete_copy_into_the_trash_and_out_of_it() {
+    use api::projects::ObjectKind;
+    use hostd_state::jobs::trash::TrashChange;
+    use hostd_state::records::access::ObjectId;
+
+    let (mut world, backup) = backed_up();
+    let world = &mut world;
+    restore_instantly(world, backup);
+    let deletion = |world: &mut World, kind, id| {
+        Command::from(TrashChange::Delete {
+            object: ObjectId { kind, id },
+            volumes: true,
+            task: world.task(),
+        })
+    };
+    let delete_both = |world: &mut World| {
+        for (kind, id) in [(ObjectKind::Vm, COPY.0), (ObjectKind::Backup, backup.0)] {
+            let command = deletion(world, kind, id);
+            world.ok(command);
+        }
+    };
+    let early = deletion(world, ObjectKind::Backup, backup.0);
+    assert_refused(world, early, IN_USE);
+    delete_both(world);
+    crate::trash_space::restore(world, COPY.0);
+    assert!(!world.state.is_trashed(backup.0));
+
+    delete_both(world);
+    let (ids, task) = (vec![backup.0, COPY.0], world.task());
+    world.ok(TrashChange::Purge { ids, task }.into());
+    assert!(world.state.next_backup_job(HOST).is_none());
+    world.ok(Command::VmRemoved { vm: COPY });
+    world.ok(Command::VolumeRemoved { volume: NEW_VOLUME });
+    finish_all(world);
+    assert!(world.state.backup(backup).is_none());
+    assert_eq!(*task_phase(world, task), TaskPhase::Succeeded);
+}
