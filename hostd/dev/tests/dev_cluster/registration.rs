@@ -170,6 +170,10 @@ async fn a_new_cluster_gets_the_whole_vm(kind: Value) -> Result<()> {
     let text = fs::read_to_string(old.stored(db).await?)?;
     assert!(text.contains("branch") && !text.contains("hunter2"));
     let original = Definition::parse(text.as_bytes(), db.disks[0].volume)?;
+    let snapshots = api.vm_get(db.id).await?.snapshots;
+    let is_undo_point = Vec::from_iter(snapshots.iter().map(|it| it.undo));
+    assert_eq!(is_undo_point, [false, false, true]);
+    let names = Vec::from_iter(snapshots.into_iter().map(|it| it.name));
 
     let (cluster, api) = &old.replace(dir.path()).await?;
     let host = &cluster.hosts[0];
@@ -183,7 +187,7 @@ async fn a_new_cluster_gets_the_whole_vm(kind: Value) -> Result<()> {
         "{refused:?}"
     );
     let preview = register(api, db.id, json!({"dry_run": true})).await?;
-    assert_eq!(api.pool_vm_list("store").await?.items[0].snapshots.len(), 2);
+    assert_eq!(api.pool_vm_list("store").await?.items[0].snapshots, names);
     let warnings = register(api, db.id, json!({"project": "hr"})).await?;
     assert!(
         warnings.contains("user data") && warnings.lines().count() == 1,
@@ -300,6 +304,26 @@ async fn only_a_change_is_written_and_a_deleted_vm_leaves_no_definition() -> Res
         Ok(())
     })
     .await
+}
+
+#[tokio::test]
+async fn a_vm_that_was_in_the_trash_is_registered_without_its_autostart() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let old = Original::start(dir.path(), nfs("/vms")).await?;
+    let (api, db) = (&old.api, &old.db.clone());
+    run(api, &old.cluster.hosts[0], db, 1).await?;
+    api.vm_update("db", &from_value(json!({"autostart": true}))?)
+        .await?;
+    wait(api, api.vm_delete("db").await?.task).await?;
+
+    let (cluster, api) = &old.replace(dir.path()).await?;
+    let listed = retry(async || Ok(api.pool_vm_list("store").await?)).await?;
+    assert!(listed.items[0].trashed);
+    let warnings = register(api, db.id, json!({})).await?;
+    assert!(warnings.contains("was in the trash"), "{warnings}");
+    assert!(!api.vm_get(db.id).await?.autostart);
+    assert_eq!(run(api, &cluster.hosts[0], db, 2).await?, [1, 1]);
+    Ok(())
 }
 
 #[tokio::test]
