@@ -120,7 +120,7 @@ fn a_planned_failover_and_its_failback_lose_nothing_and_send_only_changes() {
 fn a_lost_vm_that_is_restored_is_the_same_vm_at_both_sites() {
     let Sites { main, dr } = &Sites::protecting_web();
     add_target(main, PASSPHRASE, 0);
-    main.ok("vm create app --memory 64M --start-after web");
+    main.ok("vm create app --memory 64M --start-after=web");
     main.ok("schedule create nightly --action snapshot --vms web --at 03:00 --keep-last 1");
     let back_up = || {
         main.json("backup create web")["id"]

@@ -47,9 +47,10 @@ fn is_going(state: &State, vm: &VmRecord) -> bool {
 fn is_lost(state: &State, backup: &BackupRecord) -> bool {
     let project = |it: &BackupRecord| state.backups.catalog.project(it.id.0);
     let mut siblings = state.backups().filter(|it| it.vm == backup.vm);
+    let is_known = state.vm(backup.vm).is_some() || state.may_return(backup.vm.0);
     backup.stored.as_ref().is_some_and(|stored| {
         // A scan imports backups without statistics.
-        (stored.stats.is_some() || state.backups.former_vms.contains_key(&backup.vm))
+        (is_known || stored.stats.is_some())
             && holders(state, &stored.contents).all(|it| is_going(state, it))
             // A standby that is being rebuilt keeps its ID.
             && state.permits(Operation::Change, &backup.vm).is_ok()
