@@ -139,8 +139,8 @@ pub(super) enum Command {
     Evacuate(evacuate::Evacuate),
     #[command(flatten)]
     Survey(survey::Command),
-    /// Delete a pool that has no volumes; a server keeps its files, a replicated pool's disks are
-    /// erased
+    /// Delete a pool that has no volumes, and purge its trash; a server keeps its other files, a
+    /// replicated pool's disks are erased
     Delete {
         /// Pool name or ID
         pool: Ref,
@@ -353,6 +353,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             let found = client.pool_get(&pool).await.ok();
             if let Some(found) = found.as_ref().filter(|it| it.volumes == 0) {
                 survey::confirm_abandoning(client, found).await?;
+                let trash = api::units::Mib(found.trash_bytes.div_ceil(1 << 20));
+                super::trash::confirm_loss(&format!("pool {pool}"), trash)?;
             }
             let (status, datastore) =
                 found.map_or((None, None), |it| (it.replication, it.datastore));

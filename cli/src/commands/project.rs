@@ -63,7 +63,7 @@ pub(super) enum Command {
     Share(Shared),
     /// Stop sharing an image, template or network
     Unshare(Shared),
-    /// Delete an empty project
+    /// Delete an empty project, and purge its trash
     Delete {
         /// Project name or ID
         name: Ref,
@@ -243,6 +243,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Share(object) => share(client, object, true, output).await,
         Command::Unshare(object) => share(client, object, false, output).await,
         Command::Delete { name } => {
+            let trash = Mib(client.project_get(&name).await?.usage.trash_mib);
+            super::trash::confirm_loss(&format!("project {name}"), trash)?;
             client.project_delete(&name).await?;
             let text = format!("project {name} deleted");
             output.object(&json!({ "project": name }), text)

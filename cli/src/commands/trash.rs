@@ -8,6 +8,7 @@ use api::projects::ObjectKind;
 use api::trash::{
     PURGE_MAX, TrashEmpty, TrashEntry, TrashRestore, TrashRestored, TrashSettingsUpdate,
 };
+use api::units::Mib;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -20,6 +21,18 @@ use crate::{size, terminal, waiting};
 const HEADERS: [&str; 9] = [
     "name", "kind", "size", "volumes", "deleted", "by", "expires", "id", "message",
 ];
+
+/// Warns that a removal purges `size` of trash, and asks on a terminal.
+pub(super) fn confirm_loss(container: &str, size: Mib) -> Result<(), Failure> {
+    if size == Mib(0) {
+        return Ok(());
+    }
+    note(&format!(
+        "warning: this purges the {} that {container} has in the trash",
+        size::mib(size)
+    ));
+    terminal::confirm_on_terminal("Continue?")
+}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -373,3 +373,18 @@ fn a_backup_notices_that_an_export_has_returned_to_an_earlier_copy() {
     ));
     assert!(fs::read(volume_file(&lab, "copy")).unwrap() == fs::read(disk).unwrap());
 }
+
+#[test]
+fn removing_a_target_leaves_its_trash_in_the_repository() {
+    let lab = Lab::start(1);
+    create_web(&lab);
+    add_target(&lab, PASSPHRASE, 0);
+    let backup = lab.json("backup create web");
+    let snapshots = || files_below(&lab.file(REPOSITORY).join("snapshots")).len();
+    lab.ok(&format!("backup delete {}", text(&backup["id"])));
+    assert_eq!(snapshots(), 1);
+
+    lab.ok("backup target delete vault");
+    assert_eq!(snapshots(), 1);
+    assert_eq!(lab.json("trash list"), serde_json::json!([]));
+}

@@ -107,7 +107,11 @@ fn a_revert_and_a_restore_in_place_are_undone() {
 
     let disks = lab.json("vm show web")["disks"].clone();
     let restore = format!("backup restore {} --in-place", backup.as_str().unwrap());
-    lab.prints(0, &format!("{restore} --delete-replaced"), "`lqx vm undo web`");
+    lab.prints(
+        0,
+        &format!("{restore} --delete-replaced"),
+        "`lqx vm undo web`",
+    );
     assert_holds(&lab, "web-disk0", &reverted);
     assert_eq!(lab.names("volume list"), ["web-disk0"]);
     lab.prints(0, "vm undo web --no-undo --dry-run", "would be deleted");

@@ -1,4 +1,4 @@
-//! Purges the trash of a host or backup target that a request is about to remove.
+//! Purges the trash of a host that a request is about to remove.
 //!
 //! The removal itself only forgets the records, and has no task that could wait for the data.
 
@@ -14,13 +14,12 @@ use tokio::time::Instant;
 use super::call::Call;
 use super::transient;
 
-/// Purges the trash in `container` unless `removal` would be refused, and waits briefly until
-/// `is_busy` turns false. The caller then proposes the removal, which reports any refusal.
+/// Purges the trash in `container` unless `removal` would be refused. The caller then proposes the
+/// removal, which reports any refusal.
 pub(super) async fn before_removal(
     call: &Call,
     container: Container,
     removal: &Command,
-    is_busy: impl Fn(&State) -> bool,
 ) -> Result<(), ApiError> {
     let (entries, _) = call.look(|state| state.trash_to_purge(container))?;
     if entries.is_empty() {
@@ -44,11 +43,5 @@ pub(super) async fn before_removal(
         let purge = TrashChange::Purge { ids, task }.into();
         call.context.cluster()?.propose(call.meta(), purge).await?;
     }
-    let deadline = Instant::now() + transient::WAIT_MAX;
-    loop {
-        let (is_busy, revision) = call.look(&is_busy)?;
-        if !is_busy || !transient::changes(call, revision, deadline).await {
-            return Ok(());
-        }
-    }
+    Ok(())
 }

@@ -106,8 +106,9 @@ function UnknownVolumes({ pool }: { pool: Pool }) {
   return <WarningList title="The pool has volumes that the cluster does not use" items={items} />;
 }
 
-function describeRemoval({ name, kind, replication }: Pool) {
+function describeRemoval({ name, kind, replication, trash_bytes }: Pool) {
   const losses = [`The pool ${name} and its settings`];
+  if (trash_bytes) losses.push("Its volumes in the trash");
   if ("replicated" in kind)
     return {
       verb: "Delete",

@@ -25,7 +25,7 @@ export const deleteProjectAction = ({ id, name }: Project): Action => ({
     name,
     operation: "project_delete",
     description: "Only an empty project can be deleted.",
-    losses: [`The project ${name}, with its quotas and grants`],
+    losses: [`The project ${name}, with its quotas, grants and trash`],
     onSubmit: () => api("project_delete", { project: id }),
   }),
   whyNot: id === DEFAULT_PROJECT ? "The default project cannot be deleted." : undefined,

@@ -101,6 +101,9 @@ impl Run<'_> {
                     .api()
                     .send("vm_backup_restore @backup", request)
                     .await?;
+                // After an event, the backup can be another cluster's.
+                let is_own = self.repository.is_none();
+                ensure!(!is_own || reply["vm"]["id"] == "@vm", "the VM has a new ID");
                 self.adopt_new_vm(&reply, &backup, &project);
             }
             _ => return Ok(false),
@@ -297,6 +300,7 @@ impl Run<'_> {
         let name = format!("copy{}", self.step());
         request["name"] = json!(name);
         let reply = self.api().send(line, request).await?;
+        ensure!(reply["vm"]["id"] != "@vm", "the copy has the original's ID");
         let vm = &mut source.vm;
         (vm["name"], vm["uuid"]) = (json!(name), json!("@vm"));
         vm["serial"] = Value::Null;
@@ -332,7 +336,9 @@ impl Run<'_> {
 
     fn adopt_new_vm(&mut self, reply: &Value, capture: &State, project: &Value) {
         let (step, site) = (self.step(), self.site());
-        site.api.bind("@vm", &reply["vm"]["id"]);
+        if reply["vm"]["id"] != "@vm" {
+            site.api.bind("@vm", &reply["vm"]["id"]);
+        }
         let vm = json!({"id": "@vm", "project": project, "phase": "stopped"});
         site.state.create_from(capture, vm, step);
     }

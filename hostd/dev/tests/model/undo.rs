@@ -33,7 +33,8 @@ impl Run<'_> {
             self.update(json!({"deletion_protection": false})).await?;
             self.state().vm["deletion_protection"] = json!(false);
         }
-        let request = json!({"name": self.name("operator", self.step()), "role": "operator"});
+        let name = self.name("operator", self.step());
+        let request = json!({"name": name, "role": "operator", "days": 90});
         let token = self.api().send("token_create", request).await?;
         let mut operator = self.api().clone();
         operator.client = operator.client.with_token(Secret(text(&token["secret"])));

@@ -20,7 +20,6 @@ use api::vms::{DEVICES_MAX, VmUpdate};
 use api::volumes::Volume;
 use hostd_state::jobs::backups::{BackupChange, BackupDiskIds, RestoreIds};
 use hostd_state::rules::access::Resource;
-use hostd_state::rules::trash_space::Container;
 use hostd_state::{Command, Refused, State};
 use uuid::Uuid;
 
@@ -28,7 +27,6 @@ use super::vms::{self, random_macs};
 use crate::auth::policy::authorize;
 use crate::http::call::{Call, Reply, object_of, task_of};
 use crate::http::error::not_found;
-use crate::http::purging;
 
 /// How long a change of protection waits to reach the repository.
 const PROTECTION_WAIT: Duration = Duration::from_secs(10);
@@ -114,11 +112,7 @@ pub(super) async fn backup_target_prune(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn backup_target_delete(call: Call) -> Result<Reply, ApiError> {
     let (target, object) = target_of(&call)?;
-    let change = BackupChange::TargetDelete { target };
-    let is_busy = move |state: &State| state.backup_jobs().any(|job| job.target == target);
-    let removal = command(change.clone());
-    purging::before_removal(&call, Container::Target(target), &removal, is_busy).await?;
-    delete(call, &object, change).await
+    delete(call, &object, BackupChange::TargetDelete { target }).await
 }
 
 fn may_manage(call: &Call, state: &State, resource: Resource) -> Result<(), ApiError> {

@@ -127,7 +127,7 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
             .look(|state| state.host(id).is_some_and(|it| it.is_up()))?
             .0
         {
-            purging::before_removal(&call, Container::Host(id), &removal, |_| false).await?;
+            purging::before_removal(&call, Container::Host(id), &removal).await?;
         }
         let (revision, _) = call.propose(&object, removal).await?;
         Ok::<_, ApiError>((lost, revision))

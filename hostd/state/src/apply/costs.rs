@@ -225,7 +225,12 @@ impl Found<'_> {
             if old.tpm && new.is_none() {
                 self.deleted(id, format!("the TPM state of VM `{name}`"));
             }
-            for snapshot in old.snapshots.taken.iter().filter(|it| !it.hidden && !it.deleting) {
+            for snapshot in old
+                .snapshots
+                .taken
+                .iter()
+                .filter(|it| !it.hidden && !it.deleting)
+            {
                 let now = new.and_then(|it| it.snapshots.named(&snapshot.name));
                 if now.is_none_or(|it| it.deleting) {
                     let what = format!("snapshot `{}` of VM `{name}` in the trash", snapshot.name);

@@ -1,7 +1,7 @@
 //! Removes a project or a pool that holds nothing but trash, which is purged first.
 //!
-//! A host and a backup target are removed without a task, so their requests purge before they ask
-//! for the removal.
+//! A host is removed without a task, so its request purges before it asks for the removal. The
+//! removal of a backup target leaves its repository unchanged.
 
 use api::ids::{PoolId, ProjectId, VmId, VolumeId};
 use api::projects::ObjectKind;

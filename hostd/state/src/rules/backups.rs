@@ -27,12 +27,10 @@ impl State {
             let is_disposable = |volume: &&VolumeRecord| {
                 let mut users = self.usage.volumes.get(&volume.id).into_iter().flatten();
                 is_idle(self, volume)
-                    && self
-                        .vm(plan.vm)
-                        .is_none_or(|it| match plan.uses_trash {
-                            true => !it.has_ordinary_snapshot_of(volume.id),
-                            false => !it.snapshots.include(volume.id),
-                        })
+                    && self.vm(plan.vm).is_none_or(|it| match plan.uses_trash {
+                        true => !it.has_ordinary_snapshot_of(volume.id),
+                        false => !it.snapshots.include(volume.id),
+                    })
                     && users.all(|vm| *vm == plan.vm)
                     && self.volumes.project(volume.id.0) == project
             };

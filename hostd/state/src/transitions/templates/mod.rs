@@ -258,7 +258,8 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
     let is_unused = |id: &&ImageId| {
         let mut volumes = state.volumes().filter(|it| it.from_image == Some(**id));
         !volumes.any(|it| it.linked_to().is_some() || it.phase == VolumePhase::Creating)
-            && (state.image(**id)).is_none_or(|image| state.not_in_template(image, &|_| true).is_ok())
+            && (state.image(**id))
+                .is_none_or(|image| state.not_in_template(image, &|_| true).is_ok())
     };
     let unused: Vec<_> = state
         .templates

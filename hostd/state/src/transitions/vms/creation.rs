@@ -46,7 +46,10 @@ pub(crate) fn begin(step: &mut Step<'_>, kind: TaskKind, vm: VmId) {
 
 pub(crate) fn status(step: &mut Step<'_>, task: &Task, new: &NewVm, children: &Children) -> Status {
     let id = VmId(task.object);
-    let vm = step.state.live_vm(id).filter(|vm| vm.phase != VmPhase::Deleting);
+    let vm = step
+        .state
+        .live_vm(id)
+        .filter(|vm| vm.phase != VmPhase::Deleting);
     let (exists, is_unused) = (vm.is_some(), vm.is_some_and(|vm| new.is_unused(vm)));
     if !is_unused && let Some(job) = step.state.jobs.get_mut(&task.id) {
         job.work = Work::NewVm(NewVm { disposable: None });

@@ -48,6 +48,7 @@ fn undoing_a_restore_returns_the_replaced_volume_also_from_the_trash() {
         finish(&mut world);
         assert_eq!(world.vm(WEB).disks[0].volume, DATA);
         assert!(!world.state.is_trashed(DATA.0));
+        assert_eq!(world.state.volume(DATA).unwrap().name.as_str(), "data");
     }
 }
 

@@ -551,6 +551,9 @@ fn reverted(step: &mut Step<'_>, vm: &mut VmRecord, work: &SnapshotWork) {
         });
     }
     if let Some(planned) = work.planned.clone() {
+        if vm.snapshots.named(&work.name).is_some_and(|it| it.undo) {
+            undo::return_names(step, vm, &planned);
+        }
         adoption::copy(vm, *planned, Source::Snapshot);
     }
     if let Some(platform) = vm.snapshots.named(&work.name).map(|it| it.platform) {

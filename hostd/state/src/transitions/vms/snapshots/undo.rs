@@ -13,8 +13,9 @@ use api::vms::VmPhase;
 use super::{can_include, conceal, drop_freed, each, next_number, taken};
 use crate::records::files::DEPTH_MAX;
 use crate::records::schedules::Lifetime;
+use crate::records::table::Owned as _;
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, SnapshotWork, Undo, written};
-use crate::records::{Feature, Reason, Refused, Report, State, VmRecord};
+use crate::records::{Feature, Reason, Refused, Report, State, VmRecord, VolumeRecord};
 use crate::rules::vms::files_location::may_have_firmware_state;
 use crate::transitions::vms::snapshot_labels;
 use crate::transitions::{Step, intents};
@@ -206,6 +207,30 @@ pub(crate) fn completed(step: &Step<'_>, vm: &mut VmRecord, undo: Option<&Undo>)
     }
     if let Some(number) = evicts {
         discard(step.state, vm, *number);
+    }
+}
+
+/// A restore gives each new volume the name of the one that it replaces. When that one returns,
+/// the two exchange their names.
+pub(super) fn return_names(step: &mut Step<'_>, before: &VmRecord, after: &VmRecord) {
+    let only_in = |one: &VmRecord, other: &VmRecord| {
+        let ids = written(one).filter(|id| written(other).all(|it| it != *id));
+        let live = ids.filter(|id| !step.state.is_trashed(id.0));
+        Vec::from_iter(live.filter_map(|id| step.state.volume(id).cloned()))
+    };
+    let (mut leaving, returning) = (only_in(before, after), only_in(after, before));
+    let lineage = |it: &VolumeRecord| it.lineage.unwrap_or(it.id);
+    for mut back in returning {
+        let Some(at) = leaving.iter().position(|it| lineage(it) == lineage(&back)) else {
+            continue;
+        };
+        let (id, mut gone) = (back.id.0, leaving.remove(at));
+        std::mem::swap(&mut back.name, &mut gone.name);
+        // A hidden record claims no name, so the two never have the same.
+        step.state.volumes.set_trashed(id, true);
+        step.put_volume(back);
+        step.put_volume(gone);
+        step.state.volumes.set_trashed(id, false);
     }
 }
 
