@@ -112,7 +112,9 @@ test("hardware is edited, and deleting names the volumes that are lost", async (
   await ui.submit("Shut down");
   await ui.choose("edited", "Delete");
   await ui.fill({ "Also delete": true, "Delete permanently": true });
-  await expect(ui.dialog).toContainText("Volume “edited-disk0” (128 MiB) would be deleted for good.");
+  await expect(ui.dialog).toContainText(
+    "Volume “edited-disk0” (128 MiB) would be deleted for good.",
+  );
   await expect(ui.button("Delete", ui.dialog)).toBeDisabled();
   await ui.submit("Delete", { "Type “edited” to confirm": "edited" });
   await expect

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use api::client::Client;
 use testbed::artifacts::repository;
-use testbed::cluster::{all_up, form};
+use testbed::cluster::{form, hosts_up};
 use testbed::expect::{eventually, secs};
 use testbed::lab::{BOOT, Lab, lab_test_within};
 use testbed::lqx::Lqx;
@@ -89,7 +89,7 @@ async fn destroy_and_restore(lab: &mut Lab) -> Result<()> {
     appliance.machine.cut_power()?;
     appliance.switch_on()?;
     appliance.ready(BOOT).await?;
-    all_up(appliance).await?;
+    hosts_up(appliance, 1).await?;
     lab.pause_consoles()?;
     progress.say("the host is back");
 
