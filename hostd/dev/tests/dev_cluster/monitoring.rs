@@ -184,7 +184,10 @@ async fn contention_is_exported_and_its_history_survives_a_restart() -> Result<(
     start_vm(&api, "cpu-wait", "dev-1").await?;
     retry(async || {
         let metrics = api.metrics_get().await?;
-        ensure!(metrics.contains("lqx_guest_cpu_wait_percent{vm=\"cpu-wait\"}"));
+        let series = "lqx_guest_cpu_wait_percent{vm=\"cpu-wait\"} ";
+        let value = metrics.lines().find_map(|it| it.strip_prefix(series));
+        // The first sample is 0 if the simulated counters have not advanced yet.
+        ensure!(value.context("no sample")?.parse::<f64>()? > 0.0);
         Ok(())
     })
     .await?;
