@@ -30,8 +30,8 @@ use crate::loops::table::{self, Place};
 use crate::monitoring::{Health, Monitor};
 use crate::network::Links;
 use crate::on_demand::Copies;
+use crate::protection::sites::SiteServer;
 use crate::protection::vm_backups::BackupSources;
-use crate::protection::vm_backups::sites::SiteServer;
 use crate::vms::{HostBackends, Launcher, Migrator};
 
 /// The results of the stages that only open things.

@@ -23,7 +23,7 @@ use crate::monitoring::Monitor;
 use crate::protection::backup_exports::BackupExports;
 use crate::protection::exports::Exports;
 use crate::protection::points_in_time::PointsInTime;
-use crate::protection::vm_backups::sites::SiteServer;
+use crate::protection::sites::SiteServer;
 use crate::replicated::Replicator;
 use hostd_cluster::peers::OtherHosts;
 use hostd_storage::ImageStore;

@@ -27,7 +27,7 @@ use super::context::Context;
 use super::dispatch::{bearer, finish, origin, refuse, whole};
 use super::error::{bad_request, internal, not_found};
 use crate::auth::{Caller, From, audit, token};
-use crate::protection::vm_backups::sites::{
+use crate::protection::sites::{
     ADDRESS_PATH, PAIR_PATH, PAIRING_BYTES_MAX, REPOSITORY_PATH, STATUS_PATH, SiteServer,
 };
 

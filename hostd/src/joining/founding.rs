@@ -22,8 +22,8 @@ use tracing::info;
 use super::{Joining, files};
 use crate::cluster;
 use crate::errors::internal;
-use crate::joining::backup::Backup;
 use crate::peers::Peers;
+use crate::protection::configuration_backup::Backup;
 
 impl Joining {
     /// Has this host go on without the others, which are lost for good: all of them are named by `give_up`, and none of them answers. Gives what

@@ -10,7 +10,6 @@
 //! Only a host with nothing of its own may join: its users are replaced by the cluster's. `files` is what lies on the disk
 //! and what the next start makes of it; here is who asks and when. `founding` is the other way to another cluster: by beginning one.
 
-pub mod backup;
 mod files;
 mod founding;
 mod neighbours;

@@ -19,7 +19,7 @@ use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hostd::auth::{HashCost, Passwords};
-use hostd::joining::backup::Backup;
+use hostd::protection::configuration_backup::Backup;
 use hostd::storage::keyring::{ClusterKey, Keyring};
 use hostd_dev::{ADMIN, DevCluster, DevHost};
 use hostd_fake::PyKmip;

@@ -18,7 +18,7 @@ use crate::auth::audit;
 use crate::http::call::{Call, Reply};
 use crate::http::crash::octets;
 use crate::http::error::{bad_request, internal};
-use crate::joining::backup::Backup;
+use crate::protection::configuration_backup::Backup;
 
 /// Largest backup that is taken: a state of 10 000 VMs has some 30 MB.
 const BACKUP_LEN_MAX: usize = 256 << 20;

@@ -20,7 +20,7 @@ use crate::http::context::Context;
 use crate::http::site_peers::{
     HTTPS_PORT, new_secret, own_access, own_address, own_fingerprint, server,
 };
-use crate::protection::vm_backups::sites::PairingCode;
+use crate::protection::sites::PairingCode;
 
 /// Leaves time for the pairing before a client gives up.
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(50);

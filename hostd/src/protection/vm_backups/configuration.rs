@@ -19,7 +19,7 @@ use super::session::Session;
 use super::{Backups, CancelOnDrop, refusal, superseded};
 use crate::auth::{HashCost, Passwords};
 use crate::cluster::Cluster;
-use crate::joining::backup::Backup;
+use crate::protection::configuration_backup::Backup;
 
 const TAG: &str = "cluster-configuration";
 const FILE: &str = "cluster.backup";

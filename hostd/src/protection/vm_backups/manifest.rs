@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// A copy of the manifest, for users of `restic` and for snapshots that `restic` has rewritten.
-pub(super) const MANIFEST_FILE: &str = "vm.json";
-pub(super) const SEEDS_FILE: &str = "seeds.json";
-pub(super) const UEFI_FILE: &str = "uefi-variables.bin";
-pub(super) const TPM_FILE: &str = "tpm-state.bin";
+pub(in crate::protection) const MANIFEST_FILE: &str = "vm.json";
+pub(in crate::protection) const SEEDS_FILE: &str = "seeds.json";
+pub(in crate::protection) const UEFI_FILE: &str = "uefi-variables.bin";
+pub(in crate::protection) const TPM_FILE: &str = "tpm-state.bin";
 /// The limit for these files, which travel in a restore's log entry. UEFI variables have 528 KiB.
-pub(super) const SMALL_FILE_LEN_MAX: u64 = 768 << 10;
+pub(in crate::protection) const SMALL_FILE_LEN_MAX: u64 = 768 << 10;
 
 const FORMAT: u32 = 1;
 /// Bounds what a repository can add to the replicated state with each snapshot.
@@ -22,11 +22,11 @@ const MANIFEST_LEN_MAX: usize = 64 << 10;
 
 /// The snapshot's metadata, from which a scan rebuilds the catalog entry.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub(in crate::protection) struct Manifest {
     format: u32,
-    pub(super) backup: BackupId,
-    pub(super) notes: String,
-    pub(super) contents: Contents,
+    pub(in crate::protection) backup: BackupId,
+    pub(in crate::protection) notes: String,
+    pub(in crate::protection) contents: Contents,
     /// In manifests of 0.5.0 and 0.6.0, overrides the machine type in `contents`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<MachineType>,
@@ -37,7 +37,7 @@ pub(super) struct Manifest {
 }
 
 impl Manifest {
-    pub(super) fn new(backup: BackupId, notes: String, contents: Contents) -> Self {
+    pub(in crate::protection) fn new(backup: BackupId, notes: String, contents: Contents) -> Self {
         Self {
             format: FORMAT,
             backup,
@@ -50,13 +50,13 @@ impl Manifest {
 
     /// The previous release rejects a setting or machine type that it does not know, but skips such
     /// a value in `newer`.
-    pub(super) fn into_stored(mut self) -> Self {
+    pub(in crate::protection) fn into_stored(mut self) -> Self {
         self.newer = self.contents.take_newer();
         self
     }
 
     /// `None` for the snapshots of other programs and of newer versions.
-    pub(super) fn parse(metadata: &str) -> Option<Self> {
+    pub(in crate::protection) fn parse(metadata: &str) -> Option<Self> {
         let bounded = Some(metadata).filter(|text| text.len() <= MANIFEST_LEN_MAX)?;
         let mut manifest: Self = api::json::from_slice(bounded.as_bytes()).ok()?;
         if let Some(machine) = manifest.machine.take() {
@@ -68,22 +68,22 @@ impl Manifest {
 }
 
 /// Parses [`MANIFEST_FILE`], whose indentation does not count towards the manifest's limit.
-pub(super) fn parse_file(bytes: &[u8]) -> Option<Manifest> {
+pub(in crate::protection) fn parse_file(bytes: &[u8]) -> Option<Manifest> {
     let manifest: Manifest = api::json::from_slice(bytes).ok()?;
     Manifest::parse(&serde_json::to_string(&manifest).ok()?)
 }
 
 /// The raw image of the disk with this index.
-pub(super) fn disk_file(index: usize) -> String {
+pub(in crate::protection) fn disk_file(index: usize) -> String {
     format!("disk{index}.raw")
 }
 
 /// The archive of the shared folder with this index.
-pub(super) fn folder_file(index: usize) -> String {
+pub(in crate::protection) fn folder_file(index: usize) -> String {
     format!("folder{index}.tar")
 }
 
-pub(super) fn too_large(name: &str) -> hostd_backup::Error {
+pub(in crate::protection) fn too_large(name: &str) -> hostd_backup::Error {
     hostd_backup::Error::Invalid(format!("{name} is larger than {SMALL_FILE_LEN_MAX} bytes"))
 }
 

@@ -2,26 +2,25 @@
 //!
 //! The state machine decides which job may start; see [`hostd_state::jobs::backups`]. Each job opens the
 //! repository in a `session`, and does its blocking work on threads of its own, so a lost target
-//! blocks nothing else. The cluster configuration backup is [`crate::joining::backup`].
+//! blocks nothing else. The cluster configuration backup is [`crate::protection::configuration_backup`].
 
 mod scheduler;
 
 mod limits;
-mod session;
+pub(super) mod session;
 
 mod firmware;
 mod folders;
-mod manifest;
+pub(super) mod manifest;
 
 mod configuration;
 mod create;
 mod inventory;
 mod maintenance;
-mod restore;
+pub(super) mod restore;
 mod source;
 
 pub mod readers;
-pub(crate) mod sites;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -49,12 +48,13 @@ use crate::loops::{Driver, Pacer, table};
 use crate::outbound::download::Loopback;
 use crate::peers::OtherHosts;
 use crate::protection::points_in_time::PointsInTime;
+use crate::protection::sites;
 use crate::storage::mounts::Mounts;
 use crate::storage::pools::HostVolumes;
 use crate::workers::Workers;
 
 /// The pause before a report or a transient failure is retried.
-const RETRY: Duration = Duration::from_secs(1);
+pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// Each progress report is a log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -76,7 +76,7 @@ pub(crate) struct Backups {
 }
 
 /// Stops a job's threads when the job's future is dropped.
-struct CancelOnDrop(Arc<Progress>);
+pub(super) struct CancelOnDrop(pub(super) Arc<Progress>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
@@ -281,13 +281,13 @@ fn wait_fault(wait: Wait) -> Fault {
     }
 }
 
-fn refusal(error: impl Into<ApiError>) -> Fault {
+pub(super) fn refusal(error: impl Into<ApiError>) -> Fault {
     let error = error.into();
     fault(&code_name(error.code), error.message, &error.hint)
 }
 
 /// The fault of a job whose objects were removed while it ran.
-fn superseded() -> Fault {
+pub(super) fn superseded() -> Fault {
     let code = code_name(ErrorCode::WrongPhase);
     fault(
         &code,

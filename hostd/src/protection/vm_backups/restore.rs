@@ -164,7 +164,7 @@ fn size_of_file(reader: &SnapshotReader, name: &str) -> Option<u64> {
     files.find(|file| file.name == name).map(|file| file.size)
 }
 
-pub(super) fn wrong_size(name: &str) -> Error {
+pub(in crate::protection) fn wrong_size(name: &str) -> Error {
     let problem = format!("{name} is missing or does not have the size in the manifest");
     Error::Damaged(problem)
 }
@@ -191,7 +191,10 @@ fn fill(
     volume.finish().map_err(Error::Destination)
 }
 
-pub(super) fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<Vec<u8>>, Error> {
+pub(in crate::protection) fn read_small(
+    reader: &SnapshotReader,
+    name: &str,
+) -> Result<Option<Vec<u8>>, Error> {
     match size_of_file(reader, name) {
         None => Ok(None),
         Some(0..=SMALL_FILE_LEN_MAX) => reader.read_file(name).map(Some),
@@ -199,7 +202,7 @@ pub(super) fn read_small(reader: &SnapshotReader, name: &str) -> Result<Option<V
     }
 }
 
-pub(super) fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
+pub(in crate::protection) fn read_seeds(reader: &SnapshotReader) -> Result<Seeds, Error> {
     let name = manifest::SEEDS_FILE;
     let bytes = read_small(reader, name)?.ok_or_else(|| Error::NoFile(name.to_owned()))?;
     // The parser's message could quote a secret.

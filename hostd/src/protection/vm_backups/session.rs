@@ -40,17 +40,17 @@ const NEW_PASSPHRASE_CHARS_MIN: usize = 10;
 const CHECK_TARGET: &str = "check the backup server and the network, then repeat the request";
 
 /// Deriving a key takes 32 MiB, and a site's repository is opened for many disks at once.
-pub(super) type KeyCache = Arc<Mutex<Option<RepositoryKey>>>;
+pub(in crate::protection) type KeyCache = Arc<Mutex<Option<RepositoryKey>>>;
 
 /// An open repository.
-pub(super) struct Session {
+pub(in crate::protection) struct Session {
     repository: Repository,
     progress: Arc<Progress>,
     mount: Option<Arc<Mount>>,
 }
 
 /// A mount point, which is detached and removed when dropped.
-pub(super) struct Mount {
+pub(in crate::protection) struct Mount {
     path: PathBuf,
     mounts: Arc<dyn Mounts>,
 }
@@ -71,7 +71,7 @@ impl Drop for Mount {
 
 impl Backups {
     /// Detaches what a killed daemon left mounted.
-    pub(super) fn unmount_leftovers(&self) {
+    pub(in crate::protection) fn unmount_leftovers(&self) {
         let entries = fs::read_dir(self.data.join(MOUNTS_DIRECTORY));
         for entry in entries.into_iter().flatten().flatten() {
             drop(Mount {
@@ -81,7 +81,7 @@ impl Backups {
         }
     }
 
-    pub(super) async fn open_session(
+    pub(in crate::protection) async fn open_session(
         &self,
         job: &Job,
         progress: Arc<Progress>,
@@ -155,7 +155,7 @@ impl Backups {
     }
 
     /// Opens a repository that need not be a target of this cluster, for reading.
-    pub(super) async fn open_location(
+    pub(in crate::protection) async fn open_location(
         &self,
         access: Access,
         progress: Arc<Progress>,
@@ -177,7 +177,7 @@ impl Backups {
         })
     }
 
-    pub(super) async fn locate(
+    pub(in crate::protection) async fn locate(
         &self,
         task: TaskId,
         location: BackupLocation,
@@ -236,24 +236,24 @@ impl Backups {
         })
     }
 
-    pub(super) fn address_check(&self) -> AddressCheck {
+    pub(in crate::protection) fn address_check(&self) -> AddressCheck {
         let policy = self.cluster.read(|state| Policy::of(state, self.loopback));
         Arc::new(move |address| policy.check_here(address).map_err(|it| it.to_string()))
     }
 }
 
 impl Session {
-    pub(super) fn repository_id(&self) -> String {
+    pub(in crate::protection) fn repository_id(&self) -> String {
         self.repository.id()
     }
 
-    pub(super) fn is_versioned(&self) -> bool {
+    pub(in crate::protection) fn is_versioned(&self) -> bool {
         self.repository.is_versioned()
     }
 
     /// Runs blocking work on the repository. The work outlives a dropped future until it notices
     /// the cancellation.
-    pub(super) async fn run<T: Send + 'static>(
+    pub(in crate::protection) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Repository, &Progress) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Fault> {
@@ -338,7 +338,7 @@ async fn until_unresponsive(path: &Path) {
 }
 
 /// Unlike `spawn_blocking`, a thread that hangs does not hold up the daemon's shutdown.
-pub(super) async fn on_thread<T: Send + 'static>(
+pub(in crate::protection) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
     let failed = |cause: String| fault("internal", cause, "check the host's log");

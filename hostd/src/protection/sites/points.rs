@@ -136,7 +136,7 @@ impl Backups {
         self.change_site(change).await.map(drop).map_err(refusal)
     }
 
-    pub(in crate::protection::vm_backups) async fn prune_inbound(
+    pub(in crate::protection) async fn prune_inbound(
         &self,
         inbound: BackupTargetId,
         session: &Session,

@@ -28,7 +28,7 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const ADDRESS_BYTES_MAX: usize = 1024;
 
 impl Backups {
-    pub(in crate::protection::vm_backups) async fn locate_for_site(
+    pub(in crate::protection) async fn locate_for_site(
         &self,
         job: &Job,
         site: &SiteRecord,
@@ -92,7 +92,7 @@ impl Backups {
         Ok((target, None))
     }
 
-    pub(in crate::protection::vm_backups) fn site_key(
+    pub(in crate::protection) fn site_key(
         &self,
         site: &SiteRecord,
         target: BackupTargetId,
@@ -105,7 +105,7 @@ impl Backups {
     }
 
     /// Opens a target's repository outside any task, with the short retries of a scan.
-    pub(in crate::protection::vm_backups) async fn open_inbound(
+    pub(in crate::protection) async fn open_inbound(
         &self,
         target: BackupTargetId,
         progress: Arc<Progress>,
