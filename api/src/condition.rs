@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::FaultCode;
 use crate::schema::ToSchema;
 use crate::units::Millis;
 
@@ -9,7 +10,8 @@ use crate::units::Millis;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Condition {
     /// Stable `snake_case` identifier, listed in the manual.
-    pub code: String,
+    #[schema(value_type = String)]
+    pub code: FaultCode,
     /// Human-readable description of the problem.
     pub cause: String,
     /// Time at which the problem began.

@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod error;
+mod fault_code;
 pub mod ids;
 pub mod names;
 pub mod units;
@@ -111,3 +112,4 @@ pub mod json;
 pub mod client;
 
 pub use error::{ApiError, ErrorCode};
+pub use fault_code::{FaultCode, UnknownCode};

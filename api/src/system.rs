@@ -93,11 +93,6 @@ pub struct VmCount {
     pub all: u32,
 }
 
-/// The condition of a host that shuts down or suspends its guests before it reboots or powers off.
-pub const STOPPING_GUESTS: &str = "stopping_guests";
-/// The condition of a host that has stayed in service because a guest would have lost power.
-pub const POWER_ABANDONED: &str = "power_abandoned";
-
 /// A host power action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

@@ -1,5 +1,6 @@
 //! `lqx volume`.
 
+use api::FaultCode;
 use api::client::Client;
 use api::costs::PlannedRequest;
 use api::endpoints;
@@ -346,7 +347,7 @@ async fn move_volume(client: &Client, options: Move, output: Output) -> Result<(
     let mut done = format!("volume {} {done} {place}", volume.name);
     if let Some(vm) = volume.attached_to
         && let Some(condition) = client.vm_get(vm).await?.condition
-        && condition.code == "firmware_state_not_moved"
+        && condition.code == FaultCode::FirmwareStateNotMoved
     {
         done = format!("{done}, but {}: {}", condition.cause, condition.next);
     }

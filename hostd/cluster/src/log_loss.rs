@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::HostId;
 use api::units::Millis;
@@ -34,7 +35,7 @@ impl Cluster {
         let condition = |(host, since)| {
             let name = self.read(|state| Some(state.host(host)?.name.clone()))?;
             Some(Condition {
-                code: "log_entries_lost".to_owned(),
+                code: FaultCode::LogEntriesLost,
                 cause: format!("host `{name}` lost cluster changes that it had acknowledged"),
                 since,
                 next: "the leader resends them; check that the boot disk honours flushes"

@@ -12,6 +12,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 
+use api::FaultCode;
 use api::appliances::Appliance;
 use api::ids::ImageId;
 use api::images::{ImageFormat, ImageKind};
@@ -342,19 +343,19 @@ impl From<ConvertError> for Fault {
     fn from(error: ConvertError) -> Self {
         let (code, next) = match &error {
             error if error.is_the_images() => (
-                "image_unusable",
+                FaultCode::ImageUnusable,
                 "convert the image to a standalone single file or to raw, then upload it again",
             ),
             ConvertError::Larger { .. } => (
-                "image_too_large",
+                FaultCode::ImageTooLarge,
                 "create the volume at least as large as the image's disk",
             ),
             ConvertError::Full | ConvertError::ScratchFull => (
-                "no_space",
+                FaultCode::NoSpace,
                 "delete volumes or images that are not needed, then try again",
             ),
             _ => (
-                "conversion_failed",
+                FaultCode::ConversionFailed,
                 "check the host's disk and log, then try again",
             ),
         };

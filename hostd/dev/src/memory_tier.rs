@@ -1,5 +1,6 @@
 //! A memory tier that has the size of its simulated disk and holds no pages.
 
+use api::FaultCode;
 use api::pools::HostDisk;
 use api::units::Mib;
 use hostd::host::memory_tier::TierBackend;
@@ -15,7 +16,7 @@ impl TierBackend for SimulatedTier {
         let disk = self.0.iter().find(|it| it.id.as_ref() == Some(&tier.disk));
         let missing = || {
             fault(
-                "tier_disk_unavailable",
+                FaultCode::TierDiskUnavailable,
                 "the disk is missing",
                 "add another one",
             )

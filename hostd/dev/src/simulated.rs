@@ -10,7 +10,7 @@ use api::ids::HostId;
 use api::system::{LogLine, Mode, NetworkSettings, PowerAction, System};
 use api::units::Mib;
 use api::vms::CpuModel;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use hostd::config::{ConfigError, HostConfig};
@@ -164,7 +164,7 @@ impl Mounts for SimulatedNfs {
 
     fn check_folder_support(&self) -> Result<(), Fault> {
         Err(Fault::new(
-            "simulated_host",
+            FaultCode::SimulatedHost,
             "a simulated host cannot mount folder volumes",
             "use `make run` to try shared folders",
         ))

@@ -13,6 +13,7 @@ use std::fs::File;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::vms::VmExit;
 use hostd_state::{Fault, VmReport};
@@ -164,7 +165,7 @@ impl Launcher for FakeLauncher {
         let mut table = lock(&self.shared.table);
         if table.vms.get(&vm).is_some_and(|it| !it.has_ended()) {
             let cause = "the process is still running";
-            return Err(fault("still_running", cause, RETRIED));
+            return Err(fault(FaultCode::StillRunning, cause, RETRIED));
         }
         table.vms.remove(&vm);
         self.signal_change();
@@ -183,7 +184,7 @@ impl FakeLauncher {
         let mut table = lock(&self.shared.table);
         if table.vms.contains_key(&plan.vm) {
             let cause = "the VM's previous process has not been cleaned up yet";
-            return Err(fault("still_there", cause, RETRIED));
+            return Err(fault(FaultCode::StillThere, cause, RETRIED));
         }
         table.launches += 1;
         let (devices, controllers) = devices::at_launch(&plan);

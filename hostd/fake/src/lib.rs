@@ -17,6 +17,7 @@ pub use links::{FakeLinks, NoHostAddress};
 pub use pykmip::PyKmip;
 pub use storage::{FakeImages, FakeVolumes};
 
+use api::FaultCode;
 use hostd_vms::HostBackends;
 
 /// The backends of one fake host.
@@ -39,6 +40,11 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// A file of no content that belongs to nobody.
 fn empty_file() -> Result<std::fs::File, hostd_state::Fault> {
     let file = rustix::fs::memfd_create(c"fake", rustix::fs::MemfdFlags::CLOEXEC);
-    file.map(std::fs::File::from)
-        .map_err(|errno| hostd_sys::fault("fake", errno.to_string(), "free some descriptors"))
+    file.map(std::fs::File::from).map_err(|errno| {
+        hostd_sys::fault(
+            FaultCode::parse("fake"),
+            errno.to_string(),
+            "free some descriptors",
+        )
+    })
 }

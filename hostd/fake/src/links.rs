@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
+use api::FaultCode;
 use api::ids::NetworkId;
 use futures_util::future::BoxFuture;
 use hostd_network::{HostAddress, Links, NetworkPlan, PortSpec};
@@ -82,7 +83,7 @@ impl Links for FakeLinks {
     ) -> Result<Vec<OwnedFd>, Fault> {
         if !lock(&self.table).networks.contains_key(&network) {
             return Err(fault(
-                "network_not_ready",
+                FaultCode::NetworkNotReady,
                 "the network's bridge does not exist",
                 "the host retries automatically",
             ));

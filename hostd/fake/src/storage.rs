@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
@@ -176,8 +177,13 @@ impl FakeVolumes {
             0 => lock(&self.table).stored.contains_key(&volume),
             number => lock(&self.overlays).contains(&Overlay { volume, number }),
         };
-        has.then_some(())
-            .ok_or_else(|| fault("storage_error", "there is no such file", "create it"))
+        has.then_some(()).ok_or_else(|| {
+            fault(
+                FaultCode::StorageError,
+                "there is no such file",
+                "create it",
+            )
+        })
     }
 }
 
@@ -226,7 +232,11 @@ impl Overlays for FakeVolumes {
         self.works()?;
         match lock(&self.states).contains(&(vm, generation)) {
             true => Ok(()),
-            false => Err(fault("storage_error", "there is no such saved state", "")),
+            false => Err(fault(
+                FaultCode::StorageError,
+                "there is no such saved state",
+                "",
+            )),
         }
     }
 
@@ -244,7 +254,11 @@ impl Overlays for FakeVolumes {
     async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
         match lock(&self.kept).contains(&(vm, number)) {
             true => Ok(()),
-            false => Err(fault("storage_error", "no UEFI variables are stored", "")),
+            false => Err(fault(
+                FaultCode::StorageError,
+                "no UEFI variables are stored",
+                "",
+            )),
         }
     }
 
@@ -287,7 +301,7 @@ impl Volumes for FakeVolumes {
         // Nobody left to let go is as good as being let go.
         let _ = held.wait_for(|held| !held).await;
         hostd_storage::progress::report(&progress, 99)
-            .map_err(|_| fault("storage_error", "cancelled", "retry"))?;
+            .map_err(|_| fault(FaultCode::StorageError, "cancelled", "retry"))?;
         let plan = VolumePlan::empty(volume, size_bytes);
         self.create(plan, progress).await
     }
@@ -301,7 +315,7 @@ impl Volumes for FakeVolumes {
             Some(size) => *size = size_bytes.max(*size),
             None => {
                 return Err(fault(
-                    "storage_error",
+                    FaultCode::StorageError,
                     "there is no such volume",
                     "create it",
                 ));
@@ -324,7 +338,7 @@ impl Volumes for FakeVolumes {
         match lock(&self.table).stored.contains_key(&volume) {
             true => empty_file(),
             false => Err(fault(
-                "storage_error",
+                FaultCode::StorageError,
                 "there is no such volume",
                 "create it",
             )),
@@ -391,7 +405,11 @@ impl Volumes for FakeVolumes {
     async fn open_state(&self, vm: VmId, generation: u64) -> Result<Option<File>, Fault> {
         match lock(&self.states).contains(&(vm, generation)) {
             true => Ok(Some(empty_file()?)),
-            false => Err(fault("storage_error", "there is no such saved state", "")),
+            false => Err(fault(
+                FaultCode::StorageError,
+                "there is no such saved state",
+                "",
+            )),
         }
     }
 
@@ -448,7 +466,7 @@ impl Pools for FakeVolumes {
         let mut held = self.held.subscribe();
         tokio::select! {
             _ = held.wait_for(|held| !held) => {}
-            () = progress.closed() => return Err(fault("storage_error", "cancelled", "retry")),
+            () = progress.closed() => return Err(fault(FaultCode::StorageError, "cancelled", "retry")),
         }
         let chain = plan.volume.iter().flat_map(|(files, _)| &files.chain);
         chain.map(|_| empty_file()).collect()
@@ -521,5 +539,9 @@ impl Images for FakeImages {
 }
 
 fn no_image() -> Fault {
-    fault("storage_error", "there is no such image", "upload it")
+    fault(
+        FaultCode::StorageError,
+        "there is no such image",
+        "upload it",
+    )
 }

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::NetworkId;
 use api::networks::NetworkOptions;
 use hostd_state::Fault;
@@ -128,16 +129,19 @@ pub enum BridgeError {
 impl From<BridgeError> for Fault {
     fn from(error: BridgeError) -> Self {
         let (code, next) = match &error {
-            BridgeError::NoNic(_) => ("no_such_nic", "choose one of the NICs listed for the host"),
+            BridgeError::NoNic(_) => (
+                FaultCode::NoSuchNic,
+                "choose one of the NICs listed for the host",
+            ),
             BridgeError::NicTaken(_) => (
-                "nic_in_use",
+                FaultCode::NicInUse,
                 "a NIC can be the uplink of only one untagged network",
             ),
             BridgeError::NoBridge => (
-                "network_not_ready",
+                FaultCode::NetworkNotReady,
                 "the host retries when the network is up",
             ),
-            BridgeError::Mtu { .. } => ("mtu_too_large", "raise the MTU of the uplink"),
+            BridgeError::Mtu { .. } => (FaultCode::MtuTooLarge, "raise the MTU of the uplink"),
             BridgeError::Netlink(_)
             | BridgeError::Dns(_)
             | BridgeError::Routing(_)
@@ -146,7 +150,7 @@ impl From<BridgeError> for Fault {
             | BridgeError::Address(_)
             | BridgeError::Tap { .. }
             | BridgeError::Dhcp(_) => (
-                "network_error",
+                FaultCode::NetworkError,
                 "check the host's log; the host retries automatically",
             ),
         };

@@ -15,6 +15,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use api::FaultCode;
 use api::ids::NetworkId;
 use api::network_services::PortForward;
 use api::networks::NetworkOptions;
@@ -146,7 +147,7 @@ pub trait Links: Send + Sync + 'static {
         let cause = format!("this network driver cannot attach `{link}`");
         async {
             Err(hostd_sys::fault(
-                "network_error",
+                FaultCode::NetworkError,
                 cause,
                 "use a bridged network",
             ))

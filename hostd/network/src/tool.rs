@@ -3,6 +3,7 @@
 use std::io;
 use std::process::{Command, Stdio};
 
+use api::FaultCode;
 use hostd_state::Fault;
 use hostd_sys::fault;
 
@@ -36,7 +37,7 @@ pub enum SdnError {
 impl From<SdnError> for Fault {
     fn from(error: SdnError) -> Self {
         fault(
-            "network_error",
+            FaultCode::NetworkError,
             error.to_string(),
             "check the host's log; the host retries automatically",
         )

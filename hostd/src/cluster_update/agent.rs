@@ -10,11 +10,10 @@ use std::time::{Duration, Instant};
 use api::boot::HostBoot;
 use api::cluster_update::{ClusterUpdateHost, HostUpdatePhase as Phase};
 use api::ids::{HostId, TaskId};
-use api::system::{POWER_ABANDONED, PowerAction};
+use api::system::PowerAction;
 use api::units::Millis;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use hostd_state::jobs::cluster_update::{Turn, UpdateChange, UpdateReport};
-use hostd_state::records::refused::code_name;
 use hostd_state::{Command, Fault, Meta, State};
 use hostd_sys::background;
 use hostd_sys::tasks::spawn_blocking;
@@ -248,7 +247,7 @@ impl UpdateAgent {
         if phase == Phase::Restarting
             && !turn.host.live
             && let Some(why) = self.system.power_status()
-            && why.code == POWER_ABANDONED
+            && why.code == FaultCode::PowerAbandoned
         {
             let message = format!("host {}: {}", turn.host.name, why.cause);
             let hint = why.next + STAYS_STAGED;
@@ -382,5 +381,5 @@ fn waiting(cause: &str) -> UpdateReport {
 }
 
 fn fault(error: ApiError) -> Fault {
-    Fault::new(code_name(error.code), error.message, error.hint)
+    Fault::new(error.code.into(), error.message, error.hint)
 }

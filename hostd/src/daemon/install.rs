@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use api::ids::{ImageId, VmId};
 use api::system::{Mode, NetworkSettings};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use futures_util::future::BoxFuture;
 use hostd_sys::tasks::spawn;
 use tokio::net::UnixStream;
@@ -97,7 +97,7 @@ impl ImageStore for NoVms {
     fn content(&self, _: ImageId) -> BoxFuture<'_, Result<std::fs::File, hostd_state::Fault>> {
         Box::pin(async {
             Err(hostd_state::Fault::new(
-                "not_installed",
+                FaultCode::NotInstalled,
                 "this machine is not installed yet",
                 "install it first",
             ))

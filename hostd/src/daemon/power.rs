@@ -11,16 +11,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ApiError;
 use api::condition::Condition;
 use api::hosts::HostUpdate;
 use api::ids::{TaskId, VmId};
-use api::system::{
-    LogLine, NetworkSettings, POWER_ABANDONED, PowerAction, STOPPING_GUESTS, System,
-};
+use api::system::{LogLine, NetworkSettings, PowerAction, System};
 use api::tasks::TaskPhase;
 use api::units::Millis;
 use api::vms::{VmExit, VmPhase};
+use api::{ApiError, FaultCode};
 use futures_util::future::{BoxFuture, join_all};
 use hostd_state::jobs::shutdown::ShutdownChange;
 use hostd_state::records::Feature;
@@ -84,7 +82,7 @@ impl Draining {
             if switch.action.is_none() {
                 let cause = "the host is shutting down or suspending its guests";
                 let next = "it then reboots or powers off";
-                switch.status = Some(condition(STOPPING_GUESTS, cause.into(), next));
+                switch.status = Some(condition(FaultCode::StoppingGuests, cause.into(), next));
             }
             if is_forced || !switch.is_forced {
                 (switch.action, switch.is_forced) = (Some(action), is_forced);
@@ -354,7 +352,7 @@ impl<L: Launcher> Drain<L> {
             if !goes_down {
                 warn!(cause, "the host stays in service");
                 let next = "stop them, or cut their power with `lqx vm power-off`, and try again";
-                switch.status = Some(condition(POWER_ABANDONED, cause, next));
+                switch.status = Some(condition(FaultCode::PowerAbandoned, cause, next));
                 switch.action = None;
             }
         });
@@ -362,9 +360,9 @@ impl<L: Launcher> Drain<L> {
     }
 }
 
-fn condition(code: &str, cause: String, next: &str) -> Condition {
+fn condition(code: FaultCode, cause: String, next: &str) -> Condition {
     Condition {
-        code: code.to_owned(),
+        code,
         cause,
         since: Millis::now(),
         next: next.to_owned(),

@@ -1,12 +1,10 @@
 //! Finds the PCI network and storage controllers to which no driver is bound.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::units::Millis;
 
 use super::{Roots, text, time};
-
-/// The code of the condition.
-pub const NO_DRIVER: &str = "no_driver";
 
 /// Prefixes of PCI class codes.
 const CLASSES: [(&str, &str); 3] = [
@@ -31,7 +29,7 @@ pub fn missing(roots: &Roots) -> Option<Condition> {
     let mut devices: Vec<_> = unbound.filter_map(describe).collect();
     devices.sort();
     (!devices.is_empty()).then(|| Condition {
-        code: NO_DRIVER.to_owned(),
+        code: FaultCode::NoDriver,
         cause: format!("no driver for {}", devices.join(", ")),
         since: Millis(
             Millis::now()

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, io};
 
+use api::FaultCode;
 use api::ids::VmId;
 use api::units::Mib;
 use hostd_state::Fault;
@@ -22,8 +23,6 @@ use crate::report::chain;
 use crate::storage::tier_disk::{self, Mapping, TierDiskError};
 use crate::vms::cgroup::Cgroups;
 
-/// The code of the only failure from which a tier recovers by itself.
-pub(crate) const UNAVAILABLE: &str = "tier_disk_unavailable";
 /// The kernel's tables for the tier take RAM, so a tier is at most this many times the host's RAM.
 const RAM_MULTIPLE_MAX: u64 = 4;
 /// The swap header counts pages in 32 bits.
@@ -135,7 +134,7 @@ impl Swap {
             if used.0 > memory::available(&Roots::default()).0 {
                 let cause = format!("{used} of tiered memory does not fit in the free RAM");
                 let next = "migrate or stop VMs that have tiered memory";
-                return Err(fault("tier_in_use", cause, next));
+                return Err(fault(FaultCode::TierInUse, cause, next));
             }
             self.read_back(&mapping.path).map_err(|it| failed(&it))?;
         }
@@ -184,7 +183,7 @@ impl TierBackend for Swap {
         };
         closed.map_err(|it| failed(&it))?;
         let next = "migrate the VMs without a full memory guarantee, then replace the disk";
-        Err(fault("tier_disk_failed", cause, next))
+        Err(fault(FaultCode::TierDiskFailed, cause, next))
     }
 
     fn remove(&mut self, tier: Option<&TierRecord>) -> Result<(), Fault> {
@@ -225,9 +224,12 @@ fn prepare_kernel() -> io::Result<()> {
 
 fn disk_fault(error: TierDiskError) -> Fault {
     let (code, next) = match error {
-        TierDiskError::Missing => (UNAVAILABLE, "reconnect the disk, or add another one"),
+        TierDiskError::Missing => (
+            FaultCode::TierDiskUnavailable,
+            "reconnect the disk, or add another one",
+        ),
         TierDiskError::HoldsData | TierDiskError::LabelLost => (
-            "consent_required",
+            FaultCode::ConsentRequired,
             "add the disk again with consent to erase it",
         ),
         _ => return failed(&error),
@@ -237,7 +239,7 @@ fn disk_fault(error: TierDiskError) -> Fault {
 
 fn failed(error: &(dyn Error + 'static)) -> Fault {
     let next = "correct the cause, then add the disk again";
-    fault("tier_disk_failed", chain(error), next)
+    fault(FaultCode::TierDiskFailed, chain(error), next)
 }
 
 #[cfg(test)]

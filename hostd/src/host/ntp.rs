@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::process::Command;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::host_options::{NTP_SERVERS_MAX, TimeSource};
 use api::ids::HostId;
@@ -104,7 +105,7 @@ impl Plan {
     }
 
     /// The code and cause of the condition that `sources` indicate.
-    fn problem(&self, sources: &[TimeSource]) -> Option<(&'static str, String)> {
+    fn problem(&self, sources: &[TimeSource]) -> Option<(FaultCode, String)> {
         let leader = self.leader.map(|leader| leader.to_string());
         if !sources.iter().any(|source| source.selected) {
             let servers = match self.servers.is_empty() {
@@ -112,7 +113,7 @@ impl Plan {
                 false => self.servers.join(", "),
             };
             return Some((
-                "clock_unsynchronized",
+                FaultCode::ClockUnsynchronized,
                 format!("no usable time from {servers}"),
             ));
         }
@@ -124,7 +125,7 @@ impl Plan {
             "the clock differs from the cluster leader's by {} s",
             skew / 1_000_000
         );
-        (skew > SKEW_MAX_MICROSECONDS).then_some(("clock_skew", cause))
+        (skew > SKEW_MAX_MICROSECONDS).then_some((FaultCode::ClockSkew, cause))
     }
 }
 
@@ -179,7 +180,7 @@ pub async fn run(options: Options, cluster: Cluster, host: HostId) {
         tokio::select! {
             () = outdated => publish(&options, Vec::new(), None),
             Err(error) = supervise(&plan, &options) => {
-                publish(&options, Vec::new(), Some(("clock_unsynchronized", error.to_string())));
+                publish(&options, Vec::new(), Some((FaultCode::ClockUnsynchronized, error.to_string())));
                 sleep(TICK).await;
             }
         }
@@ -251,7 +252,7 @@ async fn monitor(plan: &Plan, options: &Options) -> io::Result<Plan> {
         let sources: Vec<_> = readings.into_iter().map(|it| it.source).collect();
         if let Some(correction) = correction {
             let cause = "the other hosts contradict this host's clock".to_owned();
-            publish(options, sources, Some(("clock_skew", cause)));
+            publish(options, sources, Some((FaultCode::ClockSkew, cause)));
             return Ok(correction);
         }
         let problem = plan.problem(&sources);
@@ -313,7 +314,7 @@ fn parse_source(line: &str) -> Option<Reading> {
     Some(Reading { source, stratum })
 }
 
-fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, String)>) {
+fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(FaultCode, String)>) {
     let condition = problem.map(|(code, cause)| {
         background::failed(&cause);
         let earlier = options
@@ -321,19 +322,22 @@ fn publish(options: &Options, sources: Vec<TimeSource>, problem: Option<(&str, S
             .condition
             .filter(|earlier| earlier.code == code);
         if earlier.is_none() {
-            warn!(code, cause, "time synchronization has a problem");
+            warn!(
+                code = code.as_str(),
+                cause, "time synchronization has a problem"
+            );
         }
+        let next = match code {
+            FaultCode::ClockSkew => "give all hosts the same NTP servers with `lqx host options`",
+            _ => "allow UDP port 123, and give all hosts the same servers with `lqx host options`",
+        };
         Condition {
-            code: code.to_owned(),
+            code,
             cause,
             since: earlier.map_or_else(Millis::now, |earlier| earlier.since),
-            next: match code {
-                "clock_skew" => "give all hosts the same NTP servers with `lqx host options`",
-                _ => "allow UDP port 123, and give all hosts the same servers with `lqx host options`",
-            }
-            .to_owned(),
-reason: None,
-}
+            next: next.to_owned(),
+            reason: None,
+        }
     });
     background::end_pass(STATUS_INTERVAL);
     (options.clock).send_modify(|it| (it.sources, it.condition) = (sources, condition));
@@ -401,8 +405,8 @@ mod tests {
                 .map(|(code, _)| code)
         };
         assert_eq!(code("377", "0.5"), None);
-        assert_eq!(code("377", "-30.0"), Some("clock_skew"));
-        assert_eq!(code("0", "0.5"), Some("clock_unsynchronized"));
+        assert_eq!(code("377", "-30.0"), Some(FaultCode::ClockSkew));
+        assert_eq!(code("0", "0.5"), Some(FaultCode::ClockUnsynchronized));
         let unusable = parse_source("^,?,192.0.2.1,0,6,17,4294967295,0.0,0.0,0.0").unwrap();
         assert_eq!(unusable.source.offset_microseconds, None);
         assert_eq!(Plan::default().problem(&[]), None);

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ApiError;
 use api::condition::Condition;
 use api::error::ErrorCode;
 use api::hosts::HostUpdate;
 use api::names::Name;
 use api::system::{LogLine, Mode, NetworkSettings, PowerAction, System, VmCount};
 use api::units::{Mib, Millis};
+use api::{ApiError, FaultCode};
 use futures_util::future::BoxFuture;
 use hostd_sys::Upload;
 use hostd_sys::tasks::spawn;
@@ -29,9 +29,6 @@ use crate::report::chain;
 const REPLY_TIME: Duration = Duration::from_millis(500);
 /// Lines given at once when all are asked for; the ring's capacity bounds it first.
 const LINES_MAX: usize = 100_000;
-
-/// The code of a condition that does not apply to a witness.
-pub(crate) const NO_VIRTUALIZATION: &str = "no_virtualization";
 
 /// Implements [`SystemApi`] on the real machine.
 #[derive(Debug, Clone)]
@@ -107,9 +104,9 @@ impl Machine {
 
 fn hardware_conditions(roots: &Roots, now: Millis) -> Vec<Condition> {
     let mut found = Vec::from_iter(super::drivers::missing(roots));
-    let mut add = |code: &str, cause: &str, next: &str| {
+    let mut add = |code: FaultCode, cause: &str, next: &str| {
         found.push(Condition {
-            code: code.to_owned(),
+            code,
             cause: cause.to_owned(),
             since: now,
             next: next.to_owned(),
@@ -118,16 +115,24 @@ fn hardware_conditions(roots: &Roots, now: Millis) -> Vec<Condition> {
     };
     if !inventory::kvm(roots) {
         let next = "enable Intel VT-x or AMD-V (SVM) in the firmware settings";
-        add(NO_VIRTUALIZATION, "virtualization is unavailable", next);
+        add(
+            FaultCode::NoVirtualization,
+            "virtualization is unavailable",
+            next,
+        );
     }
     if now < hostd_state::records::clock::EARLIEST {
         let next = "set NTP servers with `lqx host options`, or the date in the firmware";
-        add("clock_wrong", "the clock is years behind", next);
+        add(FaultCode::ClockWrong, "the clock is years behind", next);
     }
     let disks = super::probe::unresponsive(roots);
     if !disks.is_empty() {
         let cause = format!("no answer from disk {}", disks.join(", "));
-        add("disk_unresponsive", &cause, "replace or remove the disk");
+        add(
+            FaultCode::DiskUnresponsive,
+            &cause,
+            "replace or remove the disk",
+        );
     }
     found
 }
@@ -281,7 +286,10 @@ mod tests {
                     .map(|it| it.code),
             )
         };
-        assert_eq!(codes(Millis(0)), [NO_VIRTUALIZATION, "clock_wrong"]);
+        assert_eq!(
+            codes(Millis(0)),
+            [FaultCode::NoVirtualization, FaultCode::ClockWrong]
+        );
         std::fs::create_dir_all(&roots.dev).unwrap();
         std::fs::write(roots.dev.join("kvm"), "").unwrap();
         assert!(codes(hostd_state::records::clock::EARLIEST).is_empty());

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use hostd_state::State;
 use hostd_state::jobs::imports::ImportChange;
 use hostd_state::records::imports::SourceSnapshot;
@@ -15,7 +16,7 @@ use hostd_vsphere::Client;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::faults::{Problem, SNAPSHOT_TASK, snapshot_task};
+use super::faults::{Problem, snapshot_task};
 use super::search::{self, Search, Wanted};
 use super::task::{RETRY_MAX, RETRY_MIN};
 use super::{Imports, lineage};
@@ -62,7 +63,7 @@ pub(super) async fn run(imports: Arc<Imports>, name: String) {
     };
     let mut pause = RETRY_MIN;
     while let Err(problem) = Box::pin(removal.attempt()).await {
-        if !problem.is(SNAPSHOT_TASK) && shown.as_ref() != Some(&problem.fault.code) {
+        if !problem.is(FaultCode::SnapshotTask) && shown.as_ref() != Some(&problem.fault.code) {
             background::failed(&problem);
             warn!(snapshot = name, %problem, "could not remove a snapshot of a source VM");
             let change = ImportChange::snapshot_removal(name.clone(), Some(&problem.fault));

@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::VmId;
 use api::import_sources::ImportSourceVm;
 use futures_util::future::BoxFuture;
-use hostd_state::jobs::imports::SOURCE_CHANGED;
 use hostd_state::records::imports::DiskIdentity;
 use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use hostd_vsphere::Disk;
 use tokio::sync::Mutex;
 
-use super::faults::{Problem, Remedy, SOURCE_MISSING, changed, plan_removed};
+use super::faults::{Problem, Remedy, changed, plan_removed};
 use super::files::{self, Watched};
 use super::{Imports, Session, identity, lineage, pass_reader};
 use crate::cluster::Cluster;
@@ -168,14 +168,14 @@ impl ImportedDisk {
                 return Ok(chain);
             }
             Err(problem) if problem.remedy != Remedy::None => return Err(problem),
-            other => other.err().filter(|it| it.is(SOURCE_MISSING)),
+            other => other.err().filter(|it| it.is(FaultCode::SourceMissing)),
         };
         // The removal of an older snapshot merges the files, but ours keeps its content.
         let names = std::slice::from_ref(&snapshot);
         let found = lineage::resolve(&self.session.client, &self.vm, names).await;
         let found = match found {
             Ok(mut found) => Ok(found.frozen[0].disks.swap_remove(self.index)),
-            Err(problem) if problem.is(SOURCE_CHANGED) => {
+            Err(problem) if problem.is(FaultCode::SourceChanged) => {
                 let moved = Box::pin(self.find_by_content(&snapshot)).await;
                 moved.map_err(Problem::into_temporary)?.ok_or(problem)
             }
@@ -219,7 +219,7 @@ impl ImportedDisk {
 
     /// A VM or datacenter that is missing may only have moved, and the leader searches for it.
     async fn classify(&self, problem: Problem) -> Problem {
-        if !problem.is(SOURCE_MISSING) {
+        if !problem.is(FaultCode::SourceMissing) {
             return problem;
         }
         if self.snapshot().is_some() {
@@ -273,7 +273,7 @@ impl SourceDisk {
         }
         // A running merge may not have changed the content IDs yet.
         match lineage::settled(&self.disk.session.client, &self.disk.vm.id).await {
-            Err(problem) if !problem.is(SOURCE_MISSING) => Err(problem),
+            Err(problem) if !problem.is(FaultCode::SourceMissing) => Err(problem),
             _ => self.files.check().await,
         }
     }
@@ -289,7 +289,7 @@ impl SourceDisk {
 
     async fn conclude(&self, outcome: Result<(), Problem>) -> Result<(), SourceError> {
         let Err(problem) = outcome else { return Ok(()) };
-        if problem.remedy != Remedy::Wait || problem.is(files::REWRITTEN) {
+        if problem.remedy != Remedy::Wait || problem.is(FaultCode::FilesChanged) {
             self.must_reopen.store(true, Relaxed);
         }
         Err(self.disk.classify(problem).await.into())

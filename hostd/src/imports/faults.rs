@@ -1,28 +1,13 @@
 //! Gives each failure of a source a stable code and a remedy, and says whether waiting can help.
 
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use hostd_state::Fault;
-use hostd_state::jobs::imports::{SOURCE_CHANGED, SOURCE_SPACE};
-use hostd_state::records::imports::SOURCE_RUNNING;
 use hostd_sys::fault;
 use hostd_vsphere::Error;
 
 use crate::cluster::ProposeError;
 use crate::on_demand::SourceError;
 use crate::storage::remote::RemoteError;
-
-/// The code for a VM or file that the server does not have.
-pub(super) const SOURCE_MISSING: &str = "source_missing";
-/// The code for a file that another program has open.
-pub(super) const SOURCE_LOCKED: &str = "source_locked";
-/// The code for a VM that is orphaned or disconnected.
-pub(super) const SOURCE_UNAVAILABLE: &str = "source_unavailable";
-/// The code for a VM or device that cannot be imported.
-pub(super) const SOURCE_UNSUPPORTED: &str = "source_unsupported";
-/// The code for a source that has run after the last snapshot of its warm copy.
-pub(super) const SOURCE_WRITTEN: &str = "source_written";
-/// The code of [`snapshot_task`]. It raises no alert.
-pub(super) const SNAPSHOT_TASK: &str = "snapshot_task";
 
 /// What ends a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,28 +30,33 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    pub(super) fn temporary(code: &str, cause: impl Into<String>, next: &str) -> Self {
+    pub(super) fn temporary(code: FaultCode, cause: impl Into<String>, next: &str) -> Self {
         Self {
             fault: fault(code, cause, next),
             remedy: Remedy::Wait,
         }
     }
 
-    pub(super) fn permanent(code: &str, cause: impl Into<String>, next: &str) -> Self {
+    pub(super) fn permanent(code: FaultCode, cause: impl Into<String>, next: &str) -> Self {
         Self {
             fault: fault(code, cause, next),
             remedy: Remedy::None,
         }
     }
 
-    pub(super) fn is(&self, code: &str) -> bool {
+    pub(super) fn is(&self, code: FaultCode) -> bool {
         self.fault.code == code
     }
 
     /// Whether the state of the source ends a copy or its cutover. A failure to access it does not.
     pub(super) fn ends_copy(&self) -> bool {
-        let codes = [SOURCE_CHANGED, SOURCE_RUNNING, SOURCE_SPACE, SOURCE_WRITTEN];
-        self.remedy == Remedy::None && codes.contains(&self.fault.code.as_str())
+        let codes = [
+            FaultCode::SourceChanged,
+            FaultCode::SourceRunning,
+            FaultCode::SourceSpace,
+            FaultCode::SourceWritten,
+        ];
+        self.remedy == Remedy::None && codes.contains(&self.fault.code)
     }
 
     pub(super) fn into_temporary(mut self) -> Self {
@@ -76,7 +66,7 @@ impl Problem {
 
     /// Makes a missing VM or file temporary, because the VM may be registered again.
     pub(super) fn unless_missing(self) -> Self {
-        match self.is(SOURCE_MISSING) {
+        match self.is(FaultCode::SourceMissing) {
             true => self.into_temporary(),
             false => self,
         }
@@ -86,7 +76,7 @@ impl Problem {
 /// The source VM is no longer what the copy began with.
 pub(super) fn changed(how: &str) -> Problem {
     Problem::permanent(
-        SOURCE_CHANGED,
+        FaultCode::SourceChanged,
         format!("the source VM has changed since its copy began: {how}"),
         "retry the import with `discard_changes`, or roll it back",
     )
@@ -96,71 +86,71 @@ pub(super) fn changed(how: &str) -> Problem {
 pub(super) fn powered_on() -> Problem {
     let cause = "the source VM was powered on; its changes are not imported";
     let next = "power the source VM off before its snapshots fill a datastore; do not delete them";
-    Problem::temporary(SOURCE_RUNNING, cause, next)
+    Problem::temporary(FaultCode::SourceRunning, cause, next)
 }
 
 pub(super) fn snapshot_task() -> Problem {
     let cause = "a task is changing the source VM's snapshots";
     let next = "if this persists, check the VM's tasks in the vSphere Client";
-    Problem::temporary(SNAPSHOT_TASK, cause, next)
+    Problem::temporary(FaultCode::SnapshotTask, cause, next)
 }
 
 pub(super) fn plan_removed() -> Problem {
     let cause = "the import's plan or source no longer exists";
-    Problem::permanent("not_found", cause, "create a new plan")
+    Problem::permanent(FaultCode::NotFound, cause, "create a new plan")
 }
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let (code, next) = match &error {
             Error::Url(_) | Error::AddressRefused { .. } => (
-                "source_address",
+                FaultCode::SourceAddress,
                 "use the server's URL, such as https://vcenter.example.org",
             ),
             Error::Unreachable { .. } => (
-                "source_unreachable",
+                FaultCode::SourceUnreachable,
                 "check that the server runs, and that all hosts can reach it",
             ),
             Error::CertificateChanged { .. } => (
-                "source_certificate",
+                FaultCode::SourceCertificate,
                 "compare the fingerprint with the one on the server's console, then set it on the \
                  import source",
             ),
             Error::InvalidLogin { .. } => (
-                "source_login",
+                FaultCode::SourceLogin,
                 "check the import source's user name and password",
             ),
             Error::NoPermission { .. } => (
-                "source_privilege",
+                FaultCode::SourcePrivilege,
                 "grant the privilege to the user in vSphere",
             ),
             Error::FreeLicence => (
-                "source_power",
+                FaultCode::SourcePower,
                 "change the source VM's power state yourself, then retry; snapshots need a paid \
                  licence",
             ),
             Error::ExportInterrupted(_) => (
-                "source_export",
+                FaultCode::SourceExport,
                 "if this persists, check the connection to the VM's ESXi host",
             ),
             Error::ShutdownRefused(_) | Error::ToolsUnavailable | Error::InvalidPowerState(_) => (
-                "source_power",
+                FaultCode::SourcePower,
                 "change the source VM's power state yourself, then retry",
             ),
             Error::FileLocked(_) => (
-                SOURCE_LOCKED,
+                FaultCode::SourceLocked,
                 "end the backup or other task that has the file open",
             ),
             Error::NotFound(_) | Error::OutOfRange { .. } => (
-                SOURCE_MISSING,
+                FaultCode::SourceMissing,
                 "check that the VM and its files exist and that the user may see them, then retry",
             ),
             Error::Busy(_) => (
-                "source_busy",
+                FaultCode::SourceBusy,
                 "if this persists, lower the plan's concurrency",
             ),
             _ => (
-                "source_error",
+                FaultCode::SourceError,
                 "check that the URL names vCenter or ESXi 6.5 or later, and see the server's log",
             ),
         };
@@ -180,18 +170,18 @@ impl From<RemoteError> for Problem {
         match error {
             RemoteError::Source(error) => match error.downcast::<Error>() {
                 Ok(error) => Self::from(*error),
-                Err(_) => Self::temporary("source_error", cause, see_log),
+                Err(_) => Self::temporary(FaultCode::SourceError, cause, see_log),
             },
             RemoteError::Unusable { .. } | RemoteError::ParentChanged { .. } => {
                 let next = "consolidate or clone the source VM in vSphere, then retry";
-                Self::permanent("source_disk", cause, next)
+                Self::permanent(FaultCode::SourceDisk, cause, next)
             }
             RemoteError::Truncated => {
                 let next = "if this persists, check the network and the server's log";
-                Self::temporary("source_unreachable", cause, next)
+                Self::temporary(FaultCode::SourceUnreachable, cause, next)
             }
-            RemoteError::OutOfRange => Self::permanent("internal", cause, see_log),
-            RemoteError::Host { .. } => Self::temporary("unavailable", cause, see_log),
+            RemoteError::OutOfRange => Self::permanent(FaultCode::Internal, cause, see_log),
+            RemoteError::Host { .. } => Self::temporary(FaultCode::Unavailable, cause, see_log),
         }
     }
 }
@@ -199,7 +189,7 @@ impl From<RemoteError> for Problem {
 impl From<ProposeError> for Problem {
     fn from(error: ProposeError) -> Self {
         let next = "check that a majority of the hosts is up";
-        Self::temporary("unavailable", error.to_string(), next)
+        Self::temporary(FaultCode::Unavailable, error.to_string(), next)
     }
 }
 

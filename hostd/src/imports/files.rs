@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hostd_vsphere::{DatastoreFile, Disk, Error};
@@ -10,9 +11,6 @@ use hostd_vsphere::{DatastoreFile, Disk, Error};
 use super::faults::{Problem, Remedy};
 use super::{Session, lock};
 use crate::storage::remote::{Chain, Files, Link, Priority, RemoteDisk, RemoteError};
-
-/// The code of [`rewritten`].
-pub(super) const REWRITTEN: &str = "files_changed";
 
 /// Opens the snapshot chain of a disk whose files are not locked.
 pub(super) async fn open_chain(session: &Session, disk: &Disk) -> Result<Chain, Problem> {
@@ -25,7 +23,7 @@ pub(super) fn of(session: &Session, disk: &Disk) -> Result<RemoteDisk, Problem> 
     let Some(top) = disk.chain.first() else {
         let cause = format!("{} has no files", disk.label.escape_debug());
         let next = "remove the disk from the source VM, then retry";
-        return Err(Problem::permanent("source_disk", cause, next));
+        return Err(Problem::permanent(FaultCode::SourceDisk, cause, next));
     };
     let descriptors = disk.chain.iter().map(ToString::to_string).collect();
     Ok(at(session, &top.datacenter, descriptors))
@@ -46,7 +44,11 @@ pub(super) fn at(session: &Session, datacenter: &str, descriptors: Vec<String>) 
 /// Opening the disk again shows whether its content still exists in other files.
 pub(super) fn rewritten() -> Problem {
     let cause = "the source disk's files have changed or moved while they were being read";
-    Problem::temporary(REWRITTEN, cause, "the host retries automatically")
+    Problem::temporary(
+        FaultCode::FilesChanged,
+        cause,
+        "the host retries automatically",
+    )
 }
 
 /// Detects changes to the frozen files of an open chain. The removal of a snapshot merges them, and

@@ -4,12 +4,13 @@
 //! A new version therefore only causes a comparison of the files: VMware gives a disk a new content
 //! ID at the first write after each power-on.
 
+use api::FaultCode;
 use api::import_sources::ImportSourceVm;
 use futures_util::future::try_join_all;
 use hostd_state::records::imports::{DiskIdentity, SourceFile, SourceIdentity};
 use hostd_vsphere::{Client, Disk, PowerState, Vm, VmConfig, VmState};
 
-use super::faults::{Problem, SOURCE_MISSING, SOURCE_UNAVAILABLE, changed};
+use super::faults::{Problem, changed};
 use super::{Session, describe, files, lineage};
 use crate::storage::remote::{Chain, Link};
 
@@ -25,7 +26,7 @@ pub(super) async fn find(client: &Client, planned: &ImportSourceVm) -> Result<Vm
     };
     if !is_same {
         return Err(Problem::permanent(
-            SOURCE_MISSING,
+            FaultCode::SourceMissing,
             format!("the source now has another VM with the ID {}", planned.id),
             "check the import source's URL, or create a new plan",
         ));
@@ -47,7 +48,7 @@ pub(super) fn is_connected(state: &VmState) -> Result<(), Problem> {
 
 fn unavailable(reason: &str) -> Problem {
     Problem::temporary(
-        SOURCE_UNAVAILABLE,
+        FaultCode::SourceUnavailable,
         format!("the server cannot access the source VM: {reason}"),
         "check the VM's host and datastores in vSphere",
     )

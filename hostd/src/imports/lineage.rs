@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use api::FaultCode;
 use api::import_sources::{ImportSourceDisk, ImportSourceVm};
-use hostd_state::jobs::imports::SOURCE_CHANGED;
 use hostd_sys::timers;
 use hostd_vsphere::{Client, Disk, PendingTask, Snapshots, Vm};
 
@@ -42,7 +42,7 @@ pub(super) async fn resolve(
     let mut is_confirmation = false;
     loop {
         match Box::pin(read(client, source, names)).await {
-            Err(problem) if problem.is(SOURCE_CHANGED) && !is_confirmation => {}
+            Err(problem) if problem.is(FaultCode::SourceChanged) && !is_confirmation => {}
             result => return result.map_err(Problem::unless_missing),
         }
         is_confirmation = true;

@@ -35,9 +35,9 @@ mod pass_reader;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use api::ApiError;
 use api::ids::{HostId, ImportPlanId, ImportSourceId};
 use api::import_sources::ImportSourceVm;
+use api::{ApiError, FaultCode};
 use hostd_state::records::imports::SourceRecord;
 use hostd_sys::lock;
 use hostd_sys::tasks::spawn;
@@ -130,7 +130,11 @@ impl Imports {
 
     fn client(&self, source: &SourceRecord) -> Result<Client, Problem> {
         let fingerprint = source.fingerprint.parse::<Fingerprint>().map_err(|error| {
-            Problem::permanent("invalid", error.to_string(), "update the import source")
+            Problem::permanent(
+                FaultCode::Invalid,
+                error.to_string(),
+                "update the import source",
+            )
         })?;
         Ok(Client::new(Config {
             endpoint: Endpoint::parse(&source.url)?,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::import_sources::ImportSourceVm;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tracing::warn;
 
 use super::bandwidth::Limiter;
-use super::faults::{Problem, Remedy, SOURCE_LOCKED, changed, plan_removed};
+use super::faults::{Problem, Remedy, changed, plan_removed};
 use super::files::{self, Watched};
 use super::{Imports, Session, lineage};
 use crate::on_demand::{PassError, PassReader, PassRequest};
@@ -242,7 +243,7 @@ impl From<Problem> for PassError {
     fn from(problem: Problem) -> Self {
         let problem = problem.unless_missing();
         match problem.remedy {
-            _ if problem.is(SOURCE_LOCKED) => Self::Locked(problem.fault),
+            _ if problem.is(FaultCode::SourceLocked) => Self::Locked(problem.fault),
             Remedy::Wait | Remedy::Repair => Self::Temporary(problem.fault),
             Remedy::None => Self::Permanent(problem.fault),
         }

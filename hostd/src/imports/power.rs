@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{TaskId, VmId, VolumeId};
 use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
 use api::vms::DEVICES_MAX;
-use hostd_state::jobs::imports::{ImportIds, ImportReport, SHUTTING_DOWN};
-use hostd_state::records::imports::{Entry, SOURCE_RUNNING, SourceIdentity};
+use hostd_state::jobs::imports::{ImportIds, ImportReport};
+use hostd_state::records::imports::{Entry, SourceIdentity};
 use hostd_sys::fault;
 use hostd_vsphere::{Client, Error, PowerState, Vm};
 use tokio::time::{Instant, sleep};
@@ -88,12 +89,12 @@ impl Task {
                     Some(_) => "shut it down, then retry with `discard_changes`, or roll back",
                 };
                 let cause = "the source VM is running";
-                return Err(Problem::permanent(SOURCE_RUNNING, cause, next));
+                return Err(Problem::permanent(FaultCode::SourceRunning, cause, next));
             }
             PowerState::Suspended => {
                 let next = "resume it and shut it down, then retry";
                 let cause = "the source VM is suspended, so its disks are not consistent";
-                return Err(Problem::permanent(SOURCE_RUNNING, cause, next));
+                return Err(Problem::permanent(FaultCode::SourceRunning, cause, next));
             }
         }
         if is_warm {
@@ -175,7 +176,7 @@ impl Task {
         };
         if !may_power_off {
             let next = "shut it down yourself or set `force_power_off` on the plan, then retry";
-            return Err(Problem::permanent(SOURCE_RUNNING, cause, next));
+            return Err(Problem::permanent(FaultCode::SourceRunning, cause, next));
         }
         self.confirm_wanted().await?;
         warn!("the source VM did not shut down; powering it off");
@@ -185,7 +186,9 @@ impl Task {
     async fn show_shutdown(&mut self) -> Result<(), Problem> {
         let cause = "waiting for the source VM's guest to shut down";
         let next = "if this persists, check the VM's console in vSphere";
-        Ok(self.show(fault(SHUTTING_DOWN, cause, next)).await?)
+        Ok(self
+            .show(fault(FaultCode::ShuttingDown, cause, next))
+            .await?)
     }
 
     pub(super) async fn start_source(&mut self) -> Result<ImportReport, Problem> {
@@ -224,7 +227,7 @@ pub(super) fn mint_ids(vm: &ImportSourceVm) -> Result<ImportIds, Problem> {
     let mac = |_| {
         let [a, b, c] = crate::auth::token::random::<3>().map_err(|error| {
             let cause = format!("the random number generator failed: {error}");
-            Problem::temporary("internal", cause, "check the host's log")
+            Problem::temporary(FaultCode::Internal, cause, "check the host's log")
         })?;
         Ok(format!("52:4c:51:{a:02x}:{b:02x}:{c:02x}"))
     };

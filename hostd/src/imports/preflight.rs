@@ -1,5 +1,6 @@
 //! Finds what would fail after a shutdown or a snapshot, while the source VM is still untouched.
 
+use api::FaultCode;
 use api::import_plans::ImportMethod;
 use api::import_sources::{
     ImportSourceBacking, ImportSourceDisk, ImportSourcePower, ImportSourceVm,
@@ -7,7 +8,7 @@ use api::import_sources::{
 use hostd_state::jobs::imports::ImportReport;
 use hostd_vsphere::{Client, Entity, Error, Privilege, Vm};
 
-use super::faults::{Problem, SOURCE_UNSUPPORTED};
+use super::faults::Problem;
 use super::power::mint_ids;
 use super::space::Space;
 use super::task::Task;
@@ -117,7 +118,11 @@ fn check_devices(vm: &ImportSourceVm, method: ImportMethod) -> Result<(), Proble
     {
         let cause = format!("the source VM is part of vSphere itself: {reason}");
         let next = "exclude it, or shut it down yourself if vSphere does not need it";
-        return Err(Problem::permanent(SOURCE_UNSUPPORTED, cause, next));
+        return Err(Problem::permanent(
+            FaultCode::SourceUnsupported,
+            cause,
+            next,
+        ));
     }
     let is_unsupported = |disk: &&ImportSourceDisk| {
         let is_readable = match disk.backing {
@@ -138,5 +143,5 @@ fn check_devices(vm: &ImportSourceVm, method: ImportMethod) -> Result<(), Proble
 
 fn unsupported(cause: String) -> Problem {
     let next = "a dry run shows the reason; change the source VM, then retry";
-    Problem::permanent(SOURCE_UNSUPPORTED, cause, next)
+    Problem::permanent(FaultCode::SourceUnsupported, cause, next)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use hostd_state::jobs::imports::SourceDatastore;
 use hostd_vsphere::{Datastore, DatastoreFile, Disk, Entity, Error, Privilege, Vm};
 use tokio::time::{Instant, timeout_at};
@@ -112,7 +113,7 @@ impl Probe {
         file.ok_or_else(|| {
             let cause = "a disk's descriptors do not match the files that the server lists";
             let next = "consolidate or clone the source VM in vSphere";
-            Failure::from(Problem::permanent("source_disk", cause, next))
+            Failure::from(Problem::permanent(FaultCode::SourceDisk, cause, next))
         })
     }
 

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use api::FaultCode;
 use api::import_sources::ImportSourceVm;
-use hostd_state::jobs::imports::SOURCE_CHANGED;
 use hostd_state::records::imports::SourceIdentity;
 use hostd_vsphere::{Error, Vm};
 use tokio::time::Instant;
 
-use super::faults::{Problem, SOURCE_MISSING, SOURCE_UNAVAILABLE};
+use super::faults::Problem;
 use super::lineage::stem;
 use super::{Session, describe, identity};
 
@@ -50,7 +50,12 @@ impl Search {
                 *self = Self::default();
                 return Ok(vm);
             }
-            Err(problem) if problem.is(SOURCE_MISSING) || problem.is(SOURCE_UNAVAILABLE) => problem,
+            Err(problem)
+                if problem.is(FaultCode::SourceMissing)
+                    || problem.is(FaultCode::SourceUnavailable) =>
+            {
+                problem
+            }
             Err(problem) => return Err(problem),
         };
         if let Some(uuid) = wanted.vm.instance_uuid {
@@ -89,7 +94,7 @@ impl Wanted<'_> {
             if Box::pin(self.accepts(session, &vm)).await? && found.replace(vm).is_some() {
                 let cause = "the source VM's ID is no longer valid, and several VMs match it";
                 let next = "remove the duplicates from the vSphere inventory";
-                return Err(Problem::permanent(SOURCE_MISSING, cause, next));
+                return Err(Problem::permanent(FaultCode::SourceMissing, cause, next));
             }
         }
         Ok(found)
@@ -105,7 +110,7 @@ impl Wanted<'_> {
         };
         let disks = &identity::config(vm)?.disks;
         match identity::compare_descriptors(session, disks, recorded).await {
-            Err(problem) if problem.is(SOURCE_CHANGED) => Ok(false),
+            Err(problem) if problem.is(FaultCode::SourceChanged) => Ok(false),
             result => result.map(|()| true),
         }
     }

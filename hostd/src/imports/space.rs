@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use hostd_state::jobs::imports::SourceDatastore;
 use hostd_vsphere::{Client, Vm};
 
@@ -82,5 +83,5 @@ impl Space {
 pub(super) fn unknown(what: &str) -> Problem {
     let cause = format!("the server does not report {what}");
     let next = "check the VM's datastores in vSphere, and that snapshots do not fill them";
-    Problem::temporary("source_space_unknown", cause, next)
+    Problem::temporary(FaultCode::SourceSpaceUnknown, cause, next)
 }

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{ImportPlanId, ImportSourceId};
 use api::import_plans::{ImportMethod, SHUTDOWN_TIMEOUT_DEFAULT};
 use futures_util::future::BoxFuture;
 use hostd_state::jobs::imports::{ImportChange, ImportReport};
-use hostd_state::records::imports::{Entry, SOURCE_RUNNING, Work};
+use hostd_state::records::imports::{Entry, Work};
 use hostd_state::{Fault, State};
 use hostd_sys::timers;
 use hostd_sys::{background, fault};
@@ -77,7 +78,7 @@ pub(super) fn stalled(why: &str) -> Fault {
     let minutes = STALL.as_secs() / 60;
     let cause = format!("the cutover made no progress for {minutes} minutes: {why}");
     let next = "correct the cause, then repeat the cutover";
-    fault("cutover_stalled", cause, next)
+    fault(FaultCode::CutoverStalled, cause, next)
 }
 
 impl Task {
@@ -245,7 +246,7 @@ impl Task {
         if self.method == ImportMethod::Warm && state.connected && state.power != PowerState::Off {
             let cause = "the source VM was powered on during the cutover";
             let next = "repeat the cutover, and keep the source VM off";
-            return Err(Problem::permanent(SOURCE_RUNNING, cause, next));
+            return Err(Problem::permanent(FaultCode::SourceRunning, cause, next));
         }
         identity::is_still_off(state)
     }
@@ -256,7 +257,11 @@ impl Task {
         if !self.is_wanted() {
             // The same change makes the runner drop this task.
             let cause = "the import has changed";
-            return Err(Problem::temporary("unavailable", cause, "wait a moment"));
+            return Err(Problem::temporary(
+                FaultCode::Unavailable,
+                cause,
+                "wait a moment",
+            ));
         }
         Ok(())
     }

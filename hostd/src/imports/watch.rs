@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
+use api::FaultCode;
 use api::import_plans::ImportMethod;
 use api::import_sources::ImportSourceVm;
-use hostd_state::jobs::imports::{ImportReport, SOURCE_CHANGED};
+use hostd_state::jobs::imports::ImportReport;
 use hostd_state::records::imports::SourceUsage;
 use hostd_sys::timers;
 use hostd_vsphere::{Disk, PowerState, Snapshot, Vm, VmState, in_background};
 use tokio::time::Instant;
 
-use super::faults::{
-    Problem, SNAPSHOT_TASK, SOURCE_WRITTEN, plan_removed, powered_on, snapshot_task,
-};
+use super::faults::{Problem, plan_removed, powered_on, snapshot_task};
 use super::space::{self, Space};
 use super::task::{STALL, Task, stalled};
 use super::{Session, describe, files, identity, lineage};
@@ -101,7 +100,7 @@ impl Task {
             return Err(snapshot_task());
         }
         Ok(ImportReport::NoSnapshot(hostd_sys::fault(
-            "snapshot_deleted",
+            FaultCode::SnapshotDeleted,
             "the import's snapshot was deleted in vSphere",
             "keep the source VM off until the copy ends",
         )))
@@ -157,7 +156,7 @@ impl Task {
         if seen.layout != layout {
             match self.lineage(&session.client).await {
                 Ok(_) => seen.layout = layout,
-                Err(problem) if problem.is(SOURCE_CHANGED) => return Err(problem),
+                Err(problem) if problem.is(FaultCode::SourceChanged) => return Err(problem),
                 Err(problem) => return measured.and(Err(problem)),
             }
         }
@@ -191,7 +190,7 @@ impl Task {
     async fn watched(&self, problem: Option<Problem>) -> Result<(), Problem> {
         let problem = match problem {
             Some(problem) if problem.ends_copy() => return Err(problem),
-            Some(problem) if !problem.is(SNAPSHOT_TASK) => Some(problem.fault),
+            Some(problem) if !problem.is(FaultCode::SnapshotTask) => Some(problem.fault),
             _ => None,
         };
         let shown = self.entry.source_problem.as_ref().map(|it| &it.code);
@@ -226,7 +225,7 @@ impl Task {
             if cid.is_none() || links.iter().take(depth).any(|it| it.cid != cid) {
                 let cause = "the source VM's disks were written after the cutover's snapshot";
                 let next = "request the cutover again, and keep the source VM off";
-                return Err(Problem::permanent(SOURCE_WRITTEN, cause, next));
+                return Err(Problem::permanent(FaultCode::SourceWritten, cause, next));
             }
         }
         Ok(())

@@ -28,7 +28,7 @@ use api::joining::{Invitation, JoinAnswer, JoinPhase, JoinRequest, JoinStatus, M
 use api::names::Name;
 use api::units::Millis;
 use api::users::Secret;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use hostd_state::State;
 use hostd_state::apply::level::LEVEL;
 use hostd_sys::background;
@@ -336,7 +336,7 @@ impl Joining {
     fn stuck(&self, why: Condition) {
         background::failed(&why.cause);
         warn!(
-            code = why.code,
+            code = why.code.as_str(),
             cause = why.cause,
             "this host has not joined yet"
         );
@@ -360,18 +360,21 @@ impl Joining {
                 hostd_state::transitions::joining::listed(&own)
             );
             let next = "only an empty host can join; delete these resources and the join continues";
-            return Err((condition("not_empty", cause, next), waiting));
+            return Err((condition(FaultCode::NotEmpty, cause, next), waiting));
         }
         let Some(address) = (joiner.address)() else {
             let cause = "this host has no address yet".to_owned();
             let next = "check the network settings on the console; the join continues once the host has an address";
-            return Err((condition("no_management_address", cause, next), waiting));
+            return Err((
+                condition(FaultCode::NoManagementAddress, cause, next),
+                waiting,
+            ));
         };
         let found = || joiner.neighbours.address_of(&asked.fingerprint);
         let Some(at) = asked.address.clone().or_else(found) else {
             let cause = "no host of that cluster was found on the local network".to_owned();
             let next = "discovery uses multicast DNS; for a cluster on another network, specify the address of one of its hosts";
-            return Err((condition("no_cluster_found", cause, next), waiting));
+            return Err((condition(FaultCode::NoClusterFound, cause, next), waiting));
         };
         let request = JoinRequest {
             host: joiner.host,
@@ -389,13 +392,13 @@ impl Joining {
         };
         let client = client(&at, &asked.fingerprint).map_err(|why| {
             let next = "retry with a different address or fingerprint";
-            (condition("invalid", why, next), refused)
+            (condition(FaultCode::Invalid, why, next), refused)
         })?;
         match client.host_join(&request).await {
             Ok(JoinAnswer::Pending { .. }) => {
                 let cause = format!("join request sent to {at} with code {}", self.code(asked));
                 let next = "have a cluster administrator approve this host if the host list shows the same code";
-                let waits = condition("join_pending", cause, next);
+                let waits = condition(FaultCode::JoinPending, cause, next);
                 self.tell(|told| {
                     if told.asked.as_ref() == Some(asked) && told.phase != Some(JoinPhase::Pending)
                     {
@@ -409,20 +412,26 @@ impl Joining {
                 let joined = Joined::new(members, authority);
                 joined.map(Some).map_err(|why| {
                     let next = "the host retries automatically; if the error persists, check the cluster's hosts";
-                    (condition("not_ready", why, next), waiting)
+                    (condition(FaultCode::NotReady, why, next), waiting)
                 })
             }
             Err(ClientError::Refused { error, .. }) => {
-                let why = condition("refused", error.message, &error.hint);
+                let why = condition(FaultCode::Refused, error.message, &error.hint);
                 Err((why, refused))
             }
             Err(error @ ClientError::Fingerprint { .. }) => {
                 let next = "if the address is correct, retry with the fingerprint shown on that host's console";
-                Err((condition("wrong_fingerprint", chain(&error), next), refused))
+                Err((
+                    condition(FaultCode::WrongFingerprint, chain(&error), next),
+                    refused,
+                ))
             }
             Err(error) => {
                 let next = "check the address and the network; the host retries automatically";
-                Err((condition("unreachable", chain(&error), next), waiting))
+                Err((
+                    condition(FaultCode::Unreachable, chain(&error), next),
+                    waiting,
+                ))
             }
         }
     }
@@ -463,9 +472,9 @@ impl Joining {
     }
 }
 
-fn condition(code: &str, cause: String, next: &str) -> Condition {
+fn condition(code: FaultCode, cause: String, next: &str) -> Condition {
     Condition {
-        code: code.to_owned(),
+        code,
         cause,
         since: Millis::now(),
         next: next.to_owned(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::events::Noun;
 use api::hosts::Voting;
@@ -14,7 +15,6 @@ use api::units::Millis;
 use hostd_state::records::hosts::HostRecord;
 use hostd_state::records::pools::PoolRecord;
 use hostd_state::records::users::TokenRecord;
-use hostd_state::records::vms::DEVICE_STOPPED;
 use hostd_state::records::{Problem, Reason};
 use hostd_state::{State, VmRecord};
 use uuid::Uuid;
@@ -30,14 +30,14 @@ const DAY_MS: u64 = 86_400_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// Any user can create hundreds of tokens.
 const TOKEN_ALERTS_MAX: usize = 20;
-const CRASH_CONDITIONS: [&str; 7] = [
-    "guest_crashed",
-    "guest_panicked",
-    "guest_hangs",
-    "guest_watchdog",
-    "guest_triple_fault",
-    "process_died",
-    "vmm_error",
+const CRASH_CONDITIONS: [FaultCode; 7] = [
+    FaultCode::GuestCrashed,
+    FaultCode::GuestPanicked,
+    FaultCode::GuestHangs,
+    FaultCode::GuestWatchdog,
+    FaultCode::GuestTripleFault,
+    FaultCode::ProcessDied,
+    FaultCode::VmmError,
 ];
 
 pub(super) fn evaluate(
@@ -350,7 +350,7 @@ fn replicated_pool(state: &State) -> Option<impl Iterator<Item = Alert>> {
 }
 
 fn stopped_device(vm: &VmRecord) -> Option<Alert> {
-    let condition = (vm.condition.as_ref()).filter(|it| it.code == DEVICE_STOPPED)?;
+    let condition = (vm.condition.as_ref()).filter(|it| it.code == FaultCode::DeviceStopped)?;
     let message = format!("VM `{}`: {}", vm.name, condition.cause);
     let alert = alert("vm_device_stopped", Critical, message, &condition.next);
     Some(about(alert, Noun::Vm, vm.id.0, &vm.name))
@@ -365,7 +365,7 @@ fn left_frozen(vm: &VmRecord) -> Option<Alert> {
 
 fn crashed(vm: &VmRecord, now: Millis) -> Option<Alert> {
     let (severity, detail, hint) = match &vm.condition {
-        Some(condition) if CRASH_CONDITIONS.contains(&&*condition.code) => {
+        Some(condition) if CRASH_CONDITIONS.contains(&condition.code) => {
             (Critical, &*condition.cause, &*condition.next)
         }
         _ if let Some(crash) = &vm.last_crash

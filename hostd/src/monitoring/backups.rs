@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::backups::BACKUPS_MAX;
 use api::condition::Condition;
 use api::events::Noun;
@@ -196,7 +197,7 @@ fn failed_or_damaged(state: &State, backup: &BackupRecord) -> Option<Alert> {
         "the last backup of VM `{}` to `{}` failed: {cause}",
         vm.name, target.name
     );
-    if (backup.condition.as_ref()).is_some_and(|it| it.code == "exhausted") {
+    if (backup.condition.as_ref()).is_some_and(|it| it.code == FaultCode::Exhausted) {
         message += &state.trashed_backups_note(Some(target.id));
     }
     let alert = alert("backup_failed", Warning, message, next);

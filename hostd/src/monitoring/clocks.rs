@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::events::Noun;
 use api::ids::HostId;
 use api::monitoring::Alert;
@@ -19,7 +20,6 @@ use crate::balancing::fetch;
 use crate::loops::{Pacer, table};
 
 pub(super) const PATH: &str = "/monitoring/clock";
-const UNSYNCHRONIZED: &str = "clock_unsynchronized";
 /// A reading is wrong by at most half of this.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ type Reading = (Millis, [Option<String>; 2]);
 impl Monitor {
     pub(super) fn read_clock(&self) -> Reading {
         let condition = self.options.clock().condition;
-        let condition = condition.filter(|it| it.code == UNSYNCHRONIZED);
+        let condition = condition.filter(|it| it.code == FaultCode::ClockUnsynchronized);
         let mut loops = self.loops.status().into_iter();
         let storing = loops.rfind(|it| it.name == table::VM_DEFINITIONS.name);
         let unstored = storing.and_then(|it| it.last_pass?.error);
@@ -94,7 +94,7 @@ impl Monitor {
                 );
             }
             if let Some([Some(cause), _]) = lock(&self.problems).get(&host.id) {
-                raise(UNSYNCHRONIZED, cause, hint);
+                raise("clock_unsynchronized", cause, hint);
             }
             if let Some([_, Some(cause)]) = lock(&self.problems).get(&host.id) {
                 let problem = format!("could not store a VM's definition: {cause}");

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use std::{fs, io};
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::monitoring::Severity;
 use api::sensors::SensorComponent::{Fan, Memory, Other, PowerSupply, Temperature};
@@ -38,32 +39,42 @@ const MISSES_MAX: u32 = 2;
 const MISSES_UNTIL_REMOVED: u32 = 1440;
 const EVENT_ALERT_MS: u64 = 86_400_000;
 const EVENTS_KEPT: usize = 50;
-const UNRESPONSIVE: &str = "bmc_unresponsive";
-const LOG_FULL: &str = "bmc_log_full";
 
 /// Each component's name in messages, and the codes of its warning and of its failure.
-const COMPONENTS: [(SensorComponent, &str, [&str; 2]); 5] = [
+const COMPONENTS: [(SensorComponent, &str, [FaultCode; 2]); 5] = [
     (
         PowerSupply,
         "power supply",
-        ["power_supply_warning", "power_supply_failing"],
+        [FaultCode::PowerSupplyWarning, FaultCode::PowerSupplyFailing],
     ),
-    (Fan, "fan", ["fan_warning", "fan_failing"]),
+    (Fan, "fan", [FaultCode::FanWarning, FaultCode::FanFailing]),
     (
         Temperature,
         "temperature",
-        ["temperature_warning", "temperature_critical"],
+        [
+            FaultCode::TemperatureWarning,
+            FaultCode::TemperatureCritical,
+        ],
     ),
-    (Memory, "memory", ["memory_warning", "memory_failing"]),
-    (Other, "hardware", ["hardware_warning", "hardware_failing"]),
+    (
+        Memory,
+        "memory",
+        [FaultCode::MemoryWarning, FaultCode::MemoryFailing],
+    ),
+    (
+        Other,
+        "hardware",
+        [FaultCode::HardwareWarning, FaultCode::HardwareFailing],
+    ),
 ];
 
 /// The severity of the alert for a condition of this module.
-pub(super) fn severity(code: &str) -> Option<Severity> {
-    match COMPONENTS.iter().find(|it| it.2.contains(&code)) {
-        Some((.., [_, failure])) if *failure == code => Some(Severity::Critical),
+pub(super) fn severity(code: &FaultCode) -> Option<Severity> {
+    match COMPONENTS.iter().find(|it| it.2.contains(code)) {
+        Some((.., [_, failure])) if failure == code => Some(Severity::Critical),
         Some(_) => Some(Severity::Warning),
-        None => matches!(code, UNRESPONSIVE | LOG_FULL).then_some(Severity::Warning),
+        None => matches!(code, FaultCode::BmcUnresponsive | FaultCode::BmcLogFull)
+            .then_some(Severity::Warning),
     }
 }
 
@@ -219,13 +230,13 @@ impl Poller {
     fn assess(&mut self, now: Millis) {
         let before = std::mem::take(&mut self.report.conditions);
         let mut found = Vec::new();
-        let mut add = |code: &str, cause: String, next: &str| {
+        let mut add = |code: FaultCode, cause: String, next: &str| {
             let since = before.iter().find(|it| it.code == code).map(|it| it.since);
             if since.is_none() {
-                warn!(code, cause, "a hardware problem began");
+                warn!(code = code.as_str(), cause, "a hardware problem began");
             }
             found.push(Condition {
-                code: code.to_owned(),
+                code,
                 cause,
                 since: since.unwrap_or(now),
                 next: next.to_owned(),
@@ -249,23 +260,23 @@ impl Poller {
                     cause += &format!(" (and {} more)", problems.len() - 1);
                 }
                 let next = "check or replace the part; the host's Health tab lists all sensors";
-                add(codes[usize::from(*status == Failing)], cause, next);
+                add(codes[usize::from(*status == Failing)].clone(), cause, next);
             }
         }
         let parts = [(&self.failures, "sensors"), (&self.log_failures, "log")];
         if let Some((failures, part)) = parts.iter().find(|(it, _)| it.0 > MISSES_MAX) {
             let cause = format!("could not read the BMC's {part}: {}", failures.1);
             let next = "reset the BMC; until then, hardware failures may go unnoticed";
-            add(UNRESPONSIVE, cause, next);
+            add(FaultCode::BmcUnresponsive, cause, next);
         }
         if output::has_overflowed(&self.log_summary) {
             let cause = "the BMC's event log is full and has dropped events".to_owned();
             let next = "save and clear the log in the BMC's web interface";
-            add(LOG_FULL, cause, next);
+            add(FaultCode::BmcLogFull, cause, next);
         }
         for old in before {
             if !found.iter().any(|it| it.code == old.code) {
-                info!(code = old.code, "a hardware problem ended");
+                info!(code = old.code.as_str(), "a hardware problem ended");
             }
         }
         self.report.conditions = found;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::Mutex;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::events::Noun;
 use api::health::{DiskHealth, DiskStatus, HostHealth, KernelMessage, PartitionSpace};
@@ -31,7 +32,6 @@ use super::thresholds::Thresholds;
 use super::{Monitor, PEER_TIMEOUT, hardware, lock, memory_tier};
 use crate::balancing::fetch;
 use crate::host::smart::{self, Reading};
-use crate::host::system::NO_VIRTUALIZATION;
 use crate::host::{Roots, SystemApi, crashes, kernel_log};
 use crate::loops::Pacer;
 
@@ -264,7 +264,7 @@ impl Monitor {
             {
                 let mut found = system.conditions;
                 let is_witness = self.cluster.read(|state| state.is_witness(self.host));
-                found.retain(|it| !is_witness || it.code != NO_VIRTUALIZATION);
+                found.retain(|it| !is_witness || it.code != FaultCode::NoVirtualization);
                 let mut known = lock(&self.health.conditions);
                 for condition in &mut found {
                     let earlier = known.iter().find(|it| it.code == condition.code);
@@ -324,10 +324,15 @@ fn alerts(
     let is_within = |it: &KernelMessage, period| now.0.saturating_sub(it.at.0) < period;
 
     for it in &report.conditions {
-        let severity = match it.code.as_str() {
-            NO_VIRTUALIZATION | "no_link" | "address_conflict" => Critical,
-            "uplink_degraded" | "network_settings" | "clock_wrong" | "disk_unresponsive" => Warning,
-            api::system::POWER_ABANDONED => Warning,
+        let severity = match &it.code {
+            FaultCode::NoVirtualization | FaultCode::NoLink | FaultCode::AddressConflict => {
+                Critical
+            }
+            FaultCode::UplinkDegraded
+            | FaultCode::NetworkSettings
+            | FaultCode::ClockWrong
+            | FaultCode::DiskUnresponsive => Warning,
+            FaultCode::PowerAbandoned => Warning,
             code => match hardware::severity(code) {
                 Some(severity) => severity,
                 None => continue,
@@ -402,13 +407,13 @@ mod tests {
     fn conditions_are_reported_and_raise_alerts() {
         let health = Health::new(Roots::default(), PathBuf::new());
         let codes = [
-            "no_link",
-            "no_driver",
-            "uplink_degraded",
-            "network_settings",
+            FaultCode::NoLink,
+            FaultCode::NoDriver,
+            FaultCode::UplinkDegraded,
+            FaultCode::NetworkSettings,
         ];
         let conditions = codes.map(|code| Condition {
-            code: code.to_owned(),
+            code,
             cause: String::new(),
             since: Millis(0),
             next: String::new(),

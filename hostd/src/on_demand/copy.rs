@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
@@ -30,7 +31,7 @@ use super::{Copies, is_copied_on, refresh, socket};
 use crate::reconcile::Agreed;
 use crate::storage::Volumes;
 use crate::storage::pools::GrowingDisk;
-use crate::vms::copies::{MAP_LOST, copy_id};
+use crate::vms::copies::copy_id;
 use crate::vms::plan::planned_disk;
 use crate::vms::{Launcher, PlannedDisk, VmRequest, VmResponse, fault};
 
@@ -103,7 +104,7 @@ struct Task<A, L> {
     writes_fail_since: Option<Instant>,
     reported: CopyProgress,
     reported_at: Instant,
-    reported_problem: Option<String>,
+    reported_problem: Option<FaultCode>,
 }
 
 /// Runs until the copy has ended or been replaced, or its VM has left this host.
@@ -194,9 +195,9 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
                 may_create_map: copy.refresh.is_none() || is_idle || is_starting,
                 owns_files: process.is_some() || is_idle,
                 is_shared: state.is_shared(volume),
-                halt: halt.map(|it| fault(&it.code, it.cause.clone(), &it.next)),
+                halt: halt.map(|it| fault(it.code.clone(), it.cause.clone(), &it.next)),
                 runs_elsewhere: runs_elsewhere
-                    .map(|it| fault(&it.code, it.cause.clone(), &it.next)),
+                    .map(|it| fault(it.code.clone(), it.cause.clone(), &it.next)),
                 disk: planned_disk(disk, state),
                 growing: volume.pool.map(|pool| GrowingDisk {
                     pool,
@@ -410,7 +411,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         let progress = all.iter().find(|it| it.copy_id == copy_id(volume));
         let progress = progress.ok_or_else(|| {
             let cause = "the VM's process does not copy this volume";
-            fault("copy_failed", cause, "restart the VM")
+            fault(FaultCode::CopyFailed, cause, "restart the VM")
         })?;
         self.note(progress);
         match self.connect(progress.has_source)? {
@@ -479,14 +480,16 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             return;
         }
         let error = match problem {
-            Some(fault) if fault.code == MAP_LOST => Some(SourceError::Permanent(fault)),
+            Some(fault) if fault.code == FaultCode::CopyMapLost => {
+                Some(SourceError::Permanent(fault))
+            }
             // The writer only repeats what the source has said.
             problem => self.feed.error().or(problem.map(SourceError::Temporary)),
         };
         let problem = match error {
             Some(SourceError::Permanent(fault)) => {
                 background::failed(&fault.cause);
-                warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy halted");
+                warn!(volume = %self.volume, code = fault.code.as_str(), cause = fault.cause, "copy halted");
                 self.is_halt_stored = self.report(CopyReport::Halted(fault)).await;
                 return;
             }
@@ -506,7 +509,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
         }
         if let Some(fault) = problem.as_ref().filter(|_| is_new_problem) {
             background::failed(&fault.cause);
-            warn!(volume = %self.volume, code = fault.code, cause = fault.cause, "copy stalled");
+            warn!(volume = %self.volume, code = fault.code.as_str(), cause = fault.cause, "copy stalled");
         }
         self.reported_at = Instant::now();
         if (is_new_problem || progress != self.reported)

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::VolumeId;
 use api::units::Bytes;
 use hostd_state::Fault;
@@ -58,7 +59,7 @@ impl Status {
 
 fn mismatch(cause: String) -> SourceError {
     let next = "delete the VM with its volumes, then copy it again";
-    SourceError::Permanent(fault("source_changed", cause, next))
+    SourceError::Permanent(fault(FaultCode::SourceChanged, cause, next))
 }
 
 impl Feed {
@@ -143,7 +144,11 @@ impl Feed {
                     bytes.len()
                 );
                 let next = "the host retries automatically";
-                return Err(SourceError::Temporary(fault("source_error", cause, next)));
+                return Err(SourceError::Temporary(fault(
+                    FaultCode::SourceError,
+                    cause,
+                    next,
+                )));
             }
             bytes.resize(length as usize, 0);
             Ok(Some(bytes))
@@ -270,7 +275,11 @@ mod tests {
             _: Urgency,
         ) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
             let result = match offset {
-                0 => Err(SourceError::Damaged(fault("damaged", "bit rot", "wait"))),
+                0 => Err(SourceError::Damaged(fault(
+                    FaultCode::parse("damaged"),
+                    "bit rot",
+                    "wait",
+                ))),
                 _ => Ok(vec![1; length]),
             };
             Box::pin(std::future::ready(result))
@@ -310,7 +319,10 @@ mod tests {
         assert_eq!(healthy, Ok(Some(vec![1; 512])));
         assert_eq!(openings.0.load(SeqCst), 1);
         assert!(feed.error().is_none() && !feed.take_recovery());
-        assert_eq!(feed.damage(&error.to_string()).unwrap().code, "damaged");
+        assert_eq!(
+            feed.damage(&error.to_string()).unwrap().code,
+            FaultCode::parse("damaged")
+        );
         assert!(feed.damage("the pool is gone").is_none());
     }
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{HostId, VmId};
 use hostd_state::jobs::imports::{CopyWork, ImportChange, PassOrder, PassReport};
 use hostd_state::records::imports::PassCheckpoint;
@@ -75,7 +76,7 @@ struct Worker<A> {
     /// The longest scan of recent attempts. Repeating a scan that keeps failing is not progress.
     scanned_bytes: u64,
     /// The code with which attempts have failed without progress, and since when.
-    failing: Option<(String, Instant)>,
+    failing: Option<(FaultCode, Instant)>,
 }
 
 impl<A: Agreed> Pass<A> {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::VmId;
 use futures_util::future::BoxFuture;
 use hostd_state::Fault;
@@ -163,7 +164,7 @@ pub trait Sources: Send + Sync {
         _request: &'a PassRequest,
     ) -> BoxFuture<'a, Result<Box<dyn PassReader>, PassError>> {
         let fault = fault(
-            "internal",
+            FaultCode::Internal,
             "the source has no passes",
             "roll the import back",
         );

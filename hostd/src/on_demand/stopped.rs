@@ -4,6 +4,7 @@ use std::io;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 use hostd_state::transitions::volumes::refresh::CopyKey;
@@ -44,12 +45,16 @@ impl Drop for StoppedCopy {
 /// A problem with the volume or its map that another attempt may overcome.
 pub(super) fn copy_failed(cause: impl Into<String>) -> Fault {
     let next = "check the volume's pool; the host retries automatically";
-    fault("copy_failed", cause, next)
+    fault(FaultCode::CopyFailed, cause, next)
 }
 
 pub(super) fn no_space() -> Fault {
     let next = "free up space; the copy continues automatically";
-    fault("no_space", "the volume's pool is out of space", next)
+    fault(
+        FaultCode::NoSpace,
+        "the volume's pool is out of space",
+        next,
+    )
 }
 
 /// Extends a volume's device ahead of the daemon's writes, in a pool whose devices grow.

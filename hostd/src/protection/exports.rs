@@ -16,7 +16,7 @@ use std::time::Duration;
 use api::exports::{Export, ExportFormat, ExportPhase};
 use api::ids::{ExportId, HostId, ProjectId, UserId};
 use api::units::Percent;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use bytes::Bytes;
 use hostd_state::jobs::exports::{Source, Subject};
 use hostd_state::{Fault, Idempotency};
@@ -470,8 +470,8 @@ fn not_ready(export: &Export) -> ApiError {
 }
 
 fn not_opened(fault: Fault) -> ApiError {
-    let code = match fault.code.as_str() {
-        "volume_in_use" | crate::storage::error::LOCKED => ErrorCode::InUse,
+    let code = match fault.code {
+        FaultCode::VolumeInUse | FaultCode::VolumeLocked => ErrorCode::InUse,
         _ => ErrorCode::NotReady,
     };
     ApiError::new(code, fault.cause, fault.next)

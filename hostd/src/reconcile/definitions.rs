@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
 use hostd_state::jobs::backups::Definition;
 use hostd_state::jobs::backups::definition::Unreadable;
@@ -133,7 +134,7 @@ impl Memory {
         let own = own.filter(|it| it.contents.vm == stored.contents.vm);
         match own.map(|it| it.recoveries).max() {
             Some(own) if own < stored.recoveries && !self.is_unconfirmed => Err(Fault::new(
-                "in_use",
+                FaultCode::InUse,
                 "a cluster that was recovered later owns the VM; if this is a host of the former \
                  cluster, shut it down",
                 "reinstall the hosts of the former cluster",

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use futures_util::future::join_all;
 use hostd_state::Fault;
@@ -103,7 +104,7 @@ pub(super) async fn presence_maps(
 
 /// Whether the daemon's own copy may be what still locks the VM's files. It flushes before it ends.
 pub(super) fn awaits_copier(agreed: &impl Agreed, vm: VmId, fault: &Fault) -> bool {
-    fault.code == "volume_in_use"
+    fault.code == FaultCode::VolumeInUse
         && agreed.read(|state| {
             let record = state.vm(vm);
             record.is_some_and(|it| state.has_complete_disks(it).is_err())
@@ -117,7 +118,7 @@ pub(crate) async fn unlocked<T, F: Future<Output = Result<T, Fault>>>(
     let mut tries = 1;
     loop {
         match open().await {
-            Err(fault) if fault.code == "volume_in_use" && tries < LOCK_TRIES => {
+            Err(fault) if fault.code == FaultCode::VolumeInUse && tries < LOCK_TRIES => {
                 tries += 1;
                 tokio::time::sleep(LOCK_PAUSE).await;
             }

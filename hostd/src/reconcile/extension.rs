@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, VmId};
 use api::vms::DISKS_MAX;
 use futures_util::FutureExt;
@@ -31,9 +32,9 @@ const RETRY: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The fault code of a move or merge that the VM process has given up with `cause`.
-pub(super) fn failure_code(cause: &str, otherwise: &'static str) -> &'static str {
+pub(super) fn failure_code(cause: &str, otherwise: FaultCode) -> FaultCode {
     match cause.contains(NOT_EXTENDED) {
-        true => "no_space",
+        true => FaultCode::NoSpace,
         false => otherwise,
     }
 }
@@ -81,7 +82,7 @@ impl Watched {
         };
         let fault = result.ok().and_then(Result::err);
         if let Some(fault) = fault.as_ref().filter(|_| !self.has_failed) {
-            warn!(%vm, code = fault.code, cause = fault.cause, "could not extend a layer");
+            warn!(%vm, code = fault.code.as_str(), cause = fault.cause, "could not extend a layer");
         }
         (self.check, self.has_failed) = (None, fault.is_some());
         if let Some(fault) = fault {

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, TaskId};
 use api::image_transfers::{Checksum, NfsPath};
 use api::images::ImagePhase;
@@ -85,33 +86,33 @@ impl From<PullError> for Fault {
             PullError::Store(ReceiveError::Length { .. }) => {
                 let cause = "the file is larger than the free space on the data partition";
                 return fault(
-                    "no_space",
+                    FaultCode::NoSpace,
                     cause,
                     "delete volumes or images, then try again",
                 );
             }
             PullError::Store(error) => return error.into(),
             PullError::Download(DownloadError::Refused { .. }) => (
-                "forbidden",
+                FaultCode::Forbidden,
                 "serve the file from another machine, or upload it",
             ),
             PullError::Download(error) if error.is_transient() => (
-                "unavailable",
+                FaultCode::Unavailable,
                 "check the server, and the host's DNS and gateway; then try again",
             ),
             PullError::Download(DownloadError::Tls { .. }) => (
-                "invalid",
+                FaultCode::Invalid,
                 "check the host's clock; for a private server, specify its CA certificate",
             ),
             PullError::Download(_) | PullError::Empty => {
-                ("invalid", "check the URL and its credentials")
+                (FaultCode::Invalid, "check the URL and its credentials")
             }
             PullError::Encoded(_) => (
-                "checksum_mismatch",
+                FaultCode::ChecksumMismatch,
                 "serve the file without `Content-Encoding`, or download and upload it",
             ),
             PullError::Checksum { .. } => (
-                "checksum_mismatch",
+                FaultCode::ChecksumMismatch,
                 "check that the checksum belongs to this version of the file",
             ),
         };
@@ -162,7 +163,7 @@ impl ImageTransfers {
             let is_unmarked = record.download.is_none() && record.condition.is_none();
             if is_unmarked && self.store.partial(image).is_some() {
                 let fault = fault(
-                    "upload_interrupted",
+                    FaultCode::UploadInterrupted,
                     "the upload was interrupted by a restart of the host",
                     "upload the same file again to resume",
                 );
@@ -244,7 +245,9 @@ impl ImageTransfers {
                 partial
             }
             (None, Ok(checksum)) => self.fetch(image.id, download, checksum, progress).await?,
-            (None, Err(error)) => return Err(fault("invalid", chain(&error), "try again")),
+            (None, Err(error)) => {
+                return Err(fault(FaultCode::Invalid, chain(&error), "try again"));
+            }
         };
         let promise = Promise {
             size_bytes: partial.received(),

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId};
 use api::images::ImagePhase;
 use api::units::Percent;
@@ -155,7 +156,7 @@ impl<A: Agreed, B: BackendTypes> Reconciler for ImageLoop<A, B> {
                 }
                 Step::ReportLost(image) => {
                     let lost = fault(
-                        "image_lost",
+                        FaultCode::ImageLost,
                         "the image file is missing from the host",
                         "upload the image again under a different name",
                     );
@@ -253,7 +254,7 @@ impl<A: Agreed, B: BackendTypes> ImageLoop<A, B> {
     /// Fetches a copy from the first host that gives it. Gives when to look again.
     async fn copy(&self, image: ImageId, origin: Origin) -> Result<Duration, RoundError> {
         let mut why = fault(
-            "image_unreachable",
+            FaultCode::ImageUnreachable,
             "no host that has the image is reachable",
             "check the other hosts; the copy is retried automatically",
         );

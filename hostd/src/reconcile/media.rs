@@ -1,5 +1,6 @@
 //! Discs in the drives of VMs that run.
 
+use api::FaultCode;
 use api::ids::{ImageId, VmId};
 use api::vms::{VmExit, VmPhase};
 use hostd_state::{Command, Fault, VmReport};
@@ -60,7 +61,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         let file = seed.open().map_err(|error| {
             let cause = format!("could not generate an empty CD: {error}");
             fault(
-                "medium_not_changed",
+                FaultCode::MediumNotChanged,
                 cause,
                 "the host retries automatically",
             )

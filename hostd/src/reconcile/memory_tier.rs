@@ -5,6 +5,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::HostId;
 use api::memory_tier::MemoryTierPhase;
 use hostd_state::Fault;
@@ -18,7 +19,7 @@ use tracing::warn;
 
 use super::Agreed;
 use crate::cluster::Cluster;
-use crate::host::memory_tier::{TierBackend, UNAVAILABLE};
+use crate::host::memory_tier::TierBackend;
 use crate::host::{Roots, meter};
 use crate::loops::{Driver, Pacer, table};
 use crate::report::chain;
@@ -63,7 +64,9 @@ impl TierReconciler {
             loop {
                 let tier = tier.clone();
                 match self.call(move |it| it.activate(&tier)).await {
-                    Ok(Err(fault)) if fault.code == UNAVAILABLE => sleep(CHECK_INTERVAL).await,
+                    Ok(Err(fault)) if fault.code == FaultCode::TierDiskUnavailable => {
+                        sleep(CHECK_INTERVAL).await
+                    }
                     outcome => break outcome.ok().and_then(Result::err),
                 }
             }
@@ -171,7 +174,11 @@ impl TierReconciler {
             let mut backend = backend.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(backend) = backend.as_mut() else {
                 let cause = "this machine does not support a memory tier";
-                return Err(fault("tier_disk_failed", cause, "use an installed host"));
+                return Err(fault(
+                    FaultCode::TierDiskFailed,
+                    cause,
+                    "use an installed host",
+                ));
             };
             work(backend.as_mut())
         })
@@ -189,7 +196,7 @@ fn step(backend: &mut dyn TierBackend, tier: &TierRecord) -> Result<Option<TierR
     match tier.phase {
         MemoryTierPhase::Preparing => {}
         MemoryTierPhase::Ready => health?,
-        MemoryTierPhase::Failed if has_condition(tier, UNAVAILABLE) => health?,
+        MemoryTierPhase::Failed if has_condition(tier, &FaultCode::TierDiskUnavailable) => health?,
         MemoryTierPhase::Failed => return Ok(None),
         MemoryTierPhase::Removing => {
             backend.remove(Some(tier))?;
@@ -230,11 +237,15 @@ fn is_ready(tier: &TierRecord) -> bool {
     tier.phase == MemoryTierPhase::Ready
 }
 
-fn has_condition(tier: &TierRecord, code: &str) -> bool {
-    tier.condition.as_ref().is_some_and(|it| it.code == code)
+fn has_condition(tier: &TierRecord, code: &FaultCode) -> bool {
+    tier.condition.as_ref().is_some_and(|it| it.code == *code)
 }
 
 fn no_answer() -> Fault {
     let cause = "the disk is missing or does not answer";
-    fault(UNAVAILABLE, cause, "reconnect the disk, or add another one")
+    fault(
+        FaultCode::TierDiskUnavailable,
+        cause,
+        "reconnect the disk, or add another one",
+    )
 }

@@ -16,6 +16,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId, VmId};
 use hostd_state::rules::vms::migration::Duty;
 use hostd_state::transitions::vms::migration::MigrationReport;
@@ -90,7 +91,7 @@ fn is_sending(status: Option<MigrationStatus>) -> bool {
 
 fn failed(cause: impl Into<String>) -> Fault {
     fault(
-        "not_ready",
+        FaultCode::NotReady,
         cause,
         "check both hosts and the network between them, then migrate again",
     )
@@ -138,7 +139,7 @@ impl<B: MigratingBackends> Worker<B> {
         };
         if let Err(fault) = &done {
             warn!(
-                code = fault.code,
+                code = fault.code.as_str(),
                 cause = fault.cause,
                 "migration step failed; retrying"
             );
@@ -171,7 +172,7 @@ impl<B: MigratingBackends> Worker<B> {
         while let Some(copies) = unchecked() {
             for (pool, stored) in copies {
                 if self.backends.volumes.has_copy(pool, stored).await? {
-                    return Err(super::moves::other_copy("in_use"));
+                    return Err(super::moves::other_copy(FaultCode::InUse));
                 }
             }
             self.report(task, MigrationReport::Vacant).await;
@@ -239,7 +240,7 @@ impl<B: MigratingBackends> Worker<B> {
     async fn report(&self, task: TaskId, report: MigrationReport) {
         if let MigrationReport::Failed(fault) = &report {
             background::failed(&fault.cause);
-            warn!(%task, code = fault.code, cause = fault.cause, "migration failed");
+            warn!(%task, code = fault.code.as_str(), cause = fault.cause, "migration failed");
         }
         let command = Command::VmMigrationObserved {
             vm: self.vm,

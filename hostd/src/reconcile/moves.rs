@@ -9,6 +9,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::pools::{PoolKind, PoolPhase};
 use api::units::Percent;
@@ -120,7 +121,11 @@ fn leftovers(state: &State, id: VolumeId, moving: &Move) -> Vec<(Leftover, Optio
 }
 
 fn superseded() -> Fault {
-    fault("move_failed", "the move was interrupted", "repeat the move")
+    fault(
+        FaultCode::MoveFailed,
+        "the move was interrupted",
+        "repeat the move",
+    )
 }
 
 /// Tells a VM's process which parts of a block volume its next mirror can skip.
@@ -149,7 +154,7 @@ pub(super) async fn scan_source(
     }
 }
 
-pub(super) fn other_copy(code: &str) -> Fault {
+pub(super) fn other_copy(code: FaultCode) -> Fault {
     let cause = "the destination has another copy of the volume, which may be newer";
     let next = "run `lqx pool survey`, then delete the copy that `lqx pool findings` lists";
     fault(code, cause, next)
@@ -274,7 +279,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
                     self.try_reopen_firmware(moving.vm).await;
                     // If the VM's process has just exited, the attempt is about to become invalid.
                     sleep(RETRY).await;
-                    let transient = passes(&fault) || fault.code == "volume_in_use";
+                    let transient = passes(&fault) || fault.code == FaultCode::VolumeInUse;
                     if !transient && self.is_valid(id, &moving) {
                         background::failed(&fault.cause);
                         warn!(volume = %id, cause = fault.cause, "a volume move failed");
@@ -298,7 +303,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         if let Some(stored) = target
             && self.backends.volumes.has_copy(moving.to, stored).await?
         {
-            return Err(other_copy("move_failed"));
+            return Err(other_copy(FaultCode::MoveFailed));
         }
         let is_due = moving.vm_files.is_some() && moving.attempt.number == 0;
         let Some(vm) = moving.vm.filter(|_| is_due) else {
@@ -314,7 +319,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         let hint = Reason::FirmwareConflict.hint();
         Err(Fault {
             reason: self.agreed.read(|it| Reason::FirmwareConflict.stored(it)),
-            ..fault("move_failed", cause, hint)
+            ..fault(FaultCode::MoveFailed, cause, hint)
         })
     }
 
@@ -436,13 +441,13 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         ask(start, key, chain).await?;
         while self.is_valid(id, moving) {
             let status = match ask(MoveStep::Status, None, Vec::new()).await {
-                Err(fault) if fault.code == "vm_silent" => Default::default(),
+                Err(fault) if fault.code == FaultCode::VmSilent => Default::default(),
                 response => response?.move_status()?,
             };
             if let Some(cause) = status.error {
                 let cause = format!("could not mirror the volume: {cause}");
                 return Err(fault(
-                    super::extension::failure_code(&cause, "move_failed"),
+                    super::extension::failure_code(&cause, FaultCode::MoveFailed),
                     cause,
                     "check both pools, then repeat the move",
                 ));
@@ -500,7 +505,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
             let request = VmRequest::MoveDisk(id, step, None, Vec::new());
             match self.backends.launcher.request(vm, request).await {
                 // Such a process has never started a mirror.
-                Err(fault) if fault.code == "vmm_outdated" => {}
+                Err(fault) if fault.code == FaultCode::VmmOutdated => {}
                 answer => drop(answer?),
             }
         }
@@ -510,7 +515,9 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         }
         for (leftover, pool) in self.agreed.read(|state| leftovers(state, id, moving)) {
             match self.backends.volumes.remove_leftover(leftover, pool).await {
-                Err(fault) if passes(&fault) || fault.code == "volume_in_use" => return Ok(()),
+                Err(fault) if passes(&fault) || fault.code == FaultCode::VolumeInUse => {
+                    return Ok(());
+                }
                 removed => removed?,
             }
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, NetworkId};
 use api::networks::{NetworkKind, NetworkPhase};
 use hostd_state::records::networks::HostNetworkReport;
@@ -114,7 +115,11 @@ pub fn wanted(state: &State, host: HostId) -> Vec<WantedNetwork> {
                 subnet: Subnet::parse(subnet).map_err(|refused| {
                     (
                         network,
-                        fault("invalid", refused.to_string(), "create another network"),
+                        fault(
+                            FaultCode::Invalid,
+                            refused.to_string(),
+                            "create another network",
+                        ),
                     )
                 })?,
                 dhcp: *dhcp,
@@ -305,7 +310,7 @@ mod tests {
 
     #[test]
     fn only_news_is_reported() {
-        let cable = || fault("network_error", "no cable", "plug it in");
+        let cable = || fault(FaultCode::NetworkError, "no cable", "plug it in");
         assert_eq!(
             news(NetworkPhase::Creating, None, Ok(())),
             Some(Report::Ready)

@@ -1,9 +1,9 @@
 //! Reports what a VM's process has seen besides its phase: a crash of its guest, a device that has
 //! stopped, and the clock offset that the guest has set.
 
+use api::FaultCode;
 use api::ids::VmId;
 use hostd_state::records::Feature;
-use hostd_state::records::vms::DEVICE_STOPPED;
 use hostd_state::{Command, VmRecord, VmReport};
 use hostd_vms::{Incidents, Launcher, VmNotice, rtc};
 
@@ -74,7 +74,7 @@ fn incident_reports(vm: &VmRecord, incidents: Incidents) -> Vec<VmReport> {
     let crash = incidents.crash.filter(|cause| !vm.knows_crash(cause));
     let device = match (incidents.stopped_device, &vm.condition) {
         (Some(cause), None) => Some(VmReport::DeviceStopped { cause }),
-        (None, Some(it)) if it.code == DEVICE_STOPPED => Some(VmReport::DevicesRecovered),
+        (None, Some(it)) if it.code == FaultCode::DeviceStopped => Some(VmReport::DevicesRecovered),
         _ => None,
     };
     let crash = crash.map(|cause| VmReport::GuestCrashed { cause });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::HostId;
 use hostd_state::Command;
 use hostd_state::records::intents::Obsolete;
@@ -43,7 +44,9 @@ impl<A: Agreed, B: BackendTypes> Reconciler for ObsoleteReconciler<A, B> {
                     info!(?data, "obsolete data removed");
                     removed.push(data);
                 }
-                Err(fault) if passes(&fault) || fault.code == "volume_in_use" => again = RETRY,
+                Err(fault) if passes(&fault) || fault.code == FaultCode::VolumeInUse => {
+                    again = RETRY
+                }
                 Err(fault) => warn!(?data, cause = fault.cause, "could not remove obsolete data"),
             }
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, TaskId, VmId};
 use api::pools::{Medium, PoolKind, PoolPhase, PoolStatus};
 use api::tasks::TaskPhase;
@@ -19,7 +20,6 @@ use tracing::{error, info, warn};
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::counter::CounterPlan;
-use crate::storage::driver::CONNECTING;
 use crate::storage::passes;
 use crate::storage::pools::Pools;
 use crate::storage::shared::PoolPlan;
@@ -198,7 +198,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                 let pool = want.plan.pool;
                 let outcome = self.backends.volumes.ensure_pool(want.plan.clone()).await;
                 if outcome.as_ref().is_err_and(|fault| {
-                    fault.code == CONNECTING
+                    fault.code == FaultCode::PoolConnecting
                         || is_retried(&self.failing, &want, fault, Instant::now())
                 }) {
                     return Ok(());
@@ -246,7 +246,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                 if let Some(report) = news(&want, outcome) {
                     match &report {
                         Report::Failed(fault) => {
-                            warn!(%pool, code = fault.code, cause = fault.cause, "pool unavailable");
+                            warn!(%pool, code = fault.code.as_str(), cause = fault.cause, "pool unavailable");
                         }
                         _ => info!(%pool, "pool available"),
                     }
@@ -398,7 +398,7 @@ mod tests {
     #[test]
     fn a_new_replicated_or_san_pool_is_probed_again_for_a_limited_time() {
         let (failing, begin) = (Mutex::default(), Instant::now());
-        let away = Fault::new(crate::storage::shared::AWAY, "no working path", "");
+        let away = Fault::new(FaultCode::PoolAway, "no working path", "");
         let retried = |seconds, pool: &WantedPool| {
             is_retried(&failing, pool, &away, begin + Duration::from_secs(seconds))
         };
@@ -415,14 +415,14 @@ mod tests {
         san.plan.pool = PoolId::mint();
         san.plan.kind = PoolKind::SharedLun(Default::default());
         assert!(retried(0, &san) && retried(14, &san) && !retried(15, &san));
-        let refused = Fault::new("invalid", "the LUN holds data", "");
+        let refused = Fault::new(FaultCode::Invalid, "the LUN holds data", "");
         assert!(!is_retried(&Mutex::default(), &san, &refused, begin));
         assert!(retried(200, &replicated(PoolPhase::Creating)));
     }
 
     #[test]
     fn only_news_is_reported() {
-        let away = || fault("pool_away", "no answer", "wait");
+        let away = || fault(FaultCode::PoolAway, "no answer", "wait");
         assert_eq!(news(&pool(PoolPhase::Ready), Ok(())), None);
         assert_eq!(news(&pool(PoolPhase::Failed), Ok(())), Some(Report::Ready));
         let mut failed = pool(PoolPhase::Failed);

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{PoolPhase, SnapshotMethod};
 use hostd_state::{Fault, State};
@@ -15,7 +16,6 @@ use crate::cluster::Cluster;
 use crate::loops::Pacer;
 use crate::storage::passes;
 use crate::storage::pools::Pools;
-use crate::storage::shared::AWAY;
 use crate::vms::BackendTypes;
 
 /// Sweeps this host's pools. That is rare, because it lists them, and a clone only wastes space.
@@ -63,7 +63,7 @@ fn swept_by(state: &State, host: HostId) -> Vec<PoolId> {
 async fn current_copies(cluster: Cluster) -> Result<Vec<VolumeId>, Fault> {
     if let Err(error) = cluster.linearizable().await {
         let next = "the host retries when it has quorum";
-        return Err(fault(AWAY, error.to_string(), next));
+        return Err(fault(FaultCode::PoolAway, error.to_string(), next));
     }
     Ok(cluster.read(copies_in))
 }

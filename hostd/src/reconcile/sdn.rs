@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, NetworkId};
 use hostd_state::rules::vms::dropped_frames::DropLog;
 use hostd_state::transitions::sdn::{SdnChange, TUNNEL_OVERHEAD};
@@ -377,7 +378,7 @@ impl<N: Links> Shared<N> {
                     link.mtu
                 );
                 return Err(fault(
-                    "network_error",
+                    FaultCode::NetworkError,
                     cause,
                     "raise the MTU of the management network",
                 ));
@@ -426,7 +427,7 @@ impl<N: Links> Shared<N> {
         let link = self.netlink.link(name).await.map_err(BridgeError::from)?;
         let link = link.ok_or_else(|| {
             fault(
-                "network_error",
+                FaultCode::NetworkError,
                 format!("tap `{name}` has disappeared"),
                 "start the VM again",
             )

@@ -8,13 +8,13 @@ mod online;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId, VmId};
 use api::units::Percent;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::records::volumes::VolumeRecord;
-use hostd_state::transitions::intents::VOLUME_CHANGED;
 use hostd_state::{Command, Fault, Report, State, VmRecord};
 use tracing::{info, warn};
 
@@ -206,7 +206,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             )),
             _ if deleted.is_err() => deleted.map(|()| Done::All(false)),
             _ if work.is_gone => Err(fault(
-                "not_suspended",
+                FaultCode::NotSuspended,
                 "memory was not saved: the VM could not be suspended, or stopped first",
                 "check the host's log, or take a snapshot without memory",
             )),
@@ -247,7 +247,11 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             }
             Ok(Done::NotYet(cause)) => {
                 warn!(%vm, ?act, number, cause, "snapshot operation deferred");
-                let why = fault("deferred", cause, "the host tries again automatically");
+                let why = fault(
+                    FaultCode::Deferred,
+                    cause,
+                    "the host tries again automatically",
+                );
                 super::report_wait(&self.agreed, Some(work.waiter), Some(why)).await;
                 return Ok(RETRY);
             }
@@ -257,7 +261,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                 return Ok(RETRY);
             }
             Err(fault) => {
-                warn!(%vm, ?act, number, code = fault.code, cause = fault.cause, "snapshot operation failed");
+                warn!(%vm, ?act, number, code = fault.code.as_str(), cause = fault.cause, "snapshot operation failed");
                 match (act, work.state) {
                     (SnapshotAct::Take, _) => {
                         self.native(&work, SnapshotAct::Delete).await?;
@@ -297,7 +301,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                 Ok(false) => {
                     let cause =
                         "the snapshot no longer exists in the pool of one of the VM's disks";
-                    return Err(fault("not_found", cause, "delete the snapshot"));
+                    return Err(fault(FaultCode::NotFound, cause, "delete the snapshot"));
                 }
                 // An earlier attempt may have reverted a part of a disk.
                 Err(fault) => return Ok(Done::NotYet(fault.cause)),
@@ -309,7 +313,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             if Some(volumes.count_kept(work.vm, work.number).await?) < recorded {
                 let cause = "the snapshot's UEFI variables or TPM state are missing";
                 let next = "restore the files, or clone the snapshot to get its disks";
-                return Err(fault("not_found", cause, next));
+                return Err(fault(FaultCode::NotFound, cause, next));
             }
         }
         if work.act == SnapshotAct::Take {
@@ -387,7 +391,9 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
         }
         for overlay in &wanted {
             match volumes.check_layers(overlay.volume).await {
-                Err(fault) if fault.code != VOLUME_CHANGED => return Ok(Done::NotYet(fault.cause)),
+                Err(fault) if fault.code != FaultCode::VolumeChanged => {
+                    return Ok(Done::NotYet(fault.cause));
+                }
                 checked => checked?,
             }
         }
@@ -416,7 +422,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
 
 /// An ended process may hold its files a moment longer; a living one may be slow.
 fn waits(fault: &Fault) -> bool {
-    passes(fault) || matches!(fault.code.as_str(), "volume_in_use" | "vm_silent")
+    passes(fault) || matches!(fault.code, FaultCode::VolumeInUse | FaultCode::VmSilent)
 }
 
 impl<A: Agreed, B: BackendTypes> Reconciler for SnapshotLoop<A, B> {

@@ -25,7 +25,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         generation: u64,
         fault: Fault,
     ) -> Result<(), RoundError> {
-        warn!(%vm, generation, code = fault.code, cause = fault.cause, "could not suspend a VM");
+        warn!(%vm, generation, code = fault.code.as_str(), cause = fault.cause, "could not suspend a VM");
         self.backends.volumes.remove_state(vm, generation).await?;
         let report = VmReport::NotSuspended(fault);
         self.agreed

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, TemplateId, VmId, VolumeId};
 use api::units::Percent;
 use api::users::Secret;
@@ -201,7 +202,11 @@ async fn blocking<T: Send + 'static>(
         .unwrap_or_else(|error| Err(io::Error::other(error)))
         .map_err(|error| {
             let cause = format!("could not copy the UEFI variables: {error}");
-            fault("storage_error", cause, "check the host's disk and log")
+            fault(
+                FaultCode::StorageError,
+                cause,
+                "check the host's disk and log",
+            )
         })
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VmId};
 use api::vms::VmPhase;
 use hostd_state::records::encryption::{KeyLabel, KeyOwner};
@@ -12,7 +13,6 @@ use hostd_state::{Command, State, VmRecord};
 use tracing::{info, warn};
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::keyring::KEY_UNAVAILABLE;
 use crate::storage::{Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmNotice};
@@ -36,7 +36,8 @@ pub(super) struct VmKeyReconciler<A, B: BackendTypes> {
 fn check(state: &State, host: HostId, vm: &VmRecord) -> Option<Check> {
     let key = state.data_key(KeyOwner::Vm(vm.id));
     // A restored state may not know that the VM is encrypted. Its start then finds the label.
-    let waits_for_key = (vm.condition.as_ref()).is_some_and(|it| it.code == KEY_UNAVAILABLE);
+    let waits_for_key =
+        (vm.condition.as_ref()).is_some_and(|it| it.code == FaultCode::KeyUnavailable);
     let owns_files = vm.host == host
         && vm.phase != VmPhase::Deleting
         && !vm.awaits_fence

@@ -2,6 +2,7 @@
 
 mod scheduler;
 
+use api::FaultCode;
 use hostd_vms::steps;
 
 use std::convert::Infallible;
@@ -27,8 +28,6 @@ use super::{Agreed, HostBackends, RoundError, checkpoints};
 use crate::network::Links;
 use crate::report::chain;
 use crate::storage::Overlays;
-use crate::storage::driver::CONNECTING;
-use crate::storage::error::LOCKED;
 use crate::storage::{FirmwareFiles, Images, Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::{PlannedBoot, PlannedDisk, PlannedNic};
@@ -64,7 +63,7 @@ enum PlannedDevice {
 
 fn gone() -> Fault {
     fault(
-        "not_plugged",
+        FaultCode::NotPlugged,
         "the device is no longer attached to the VM",
         "no action is needed",
     )
@@ -79,15 +78,19 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
     if state.awaits_lock_revocation(record, record.host) {
         let cause = "another host is revoking this host's NFS locks";
         let next = "the VM starts within a minute";
-        return Start::Waits(fault(LOCKED, cause, next));
+        return Start::Waits(fault(FaultCode::VolumeLocked, cause, next));
     }
     if let Err(refused) = state.unread(record) {
         let next = "the VM starts when cloning finishes";
-        return Start::Waits(fault("being_cloned", refused.message, next));
+        return Start::Waits(fault(FaultCode::BeingCloned, refused.message, next));
     }
     if state.awaits_source_snapshot(record.id) {
         let cause = "the import is taking a snapshot of the source VM";
-        return Start::Waits(fault("taking_snapshot", cause, "the VM starts afterwards"));
+        return Start::Waits(fault(
+            FaultCode::TakingSnapshot,
+            cause,
+            "the VM starts afterwards",
+        ));
     }
     for nic in &record.nics {
         let failed = state
@@ -96,7 +99,7 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
         if let Some(network) = failed {
             let cause = format!("network `{}` is not up", network.name);
             return Start::Never(fault(
-                "network_failed",
+                FaultCode::NetworkFailed,
                 cause,
                 "fix the network, then start the VM again",
             ));
@@ -110,9 +113,11 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
     }
     if let Some((_, copy)) = state.incomplete_volumes(record).find(|it| !it.1.has_map) {
         return match &copy.problem {
-            Some(problem) => {
-                Start::Waits(fault(&problem.code, problem.cause.clone(), &problem.next))
-            }
+            Some(problem) => Start::Waits(fault(
+                problem.code.clone(),
+                problem.cause.clone(),
+                &problem.next,
+            )),
             None => Start::NotYet,
         };
     }
@@ -126,14 +131,14 @@ fn start(record: &VmRecord, state: &State, networks: &[NetworkId]) -> Start {
     }
     if let Some(volume) = volumes.find(|volume| volume.phase == VolumePhase::Failed) {
         return Start::Never(fault(
-            "volume_failed",
+            FaultCode::VolumeFailed,
             format!("volume `{}` has failed", volume.name),
             "check the volume's condition, then detach or replace the disk",
         ));
     }
     match vm_plan::plan(record, state) {
         Ok(plan) => Start::Now(Box::new(plan)),
-        Err(error) => Start::Never(fault("invalid", chain(&error), "update the VM")),
+        Err(error) => Start::Never(fault(FaultCode::Invalid, chain(&error), "update the VM")),
     }
 }
 
@@ -218,7 +223,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         fault: Option<Fault>,
     ) -> Result<(), RoundError> {
         if let Some(fault) = &fault {
-            warn!(%vm, %task, code = fault.code, cause = fault.cause, "device hot-plug failed");
+            warn!(%vm, %task, code = fault.code.as_str(), cause = fault.cause, "device hot-plug failed");
         }
         // The port is stored before the task ends, so that the device is in it at the next start.
         let has_port_to_store = |state: &State| {
@@ -258,7 +263,11 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             // The report of the map, or of why it cannot be created, starts another round.
             let problem = self.agreed.read(|state| {
                 let problem = state.volume(volume)?.on_demand.as_ref()?.problem.as_ref()?;
-                Some(fault(&problem.code, problem.cause.clone(), &problem.next))
+                Some(fault(
+                    problem.code.clone(),
+                    problem.cause.clone(),
+                    &problem.next,
+                ))
             });
             if problem.is_some() {
                 self.tell_plugged(vm, generation, plug.task, problem)
@@ -274,8 +283,13 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             }
             PlugDevice::Pci(address) => Some((DeviceKind::Pci, address.to_string())),
         };
-        let (kind, id) =
-            name.ok_or_else(|| fault("invalid", "the VM's NIC has no address", "update the VM"))?;
+        let (kind, id) = name.ok_or_else(|| {
+            fault(
+                FaultCode::Invalid,
+                "the VM's NIC has no address",
+                "update the VM",
+            )
+        })?;
         let response = self.backends.launcher.request(vm, VmRequest::Devices);
         let devices = response.await?.devices()?;
         let is_it = |device: &&Device| device.kind == kind && device.id == id;
@@ -287,7 +301,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             (PlugHow::Add, None) => self.opened_plug(vm, &plug.device).await.map_err(Some),
             (PlugHow::Remove | PlugHow::TearOff, Some(device)) if !device.removable => {
                 Err(Some(fault(
-                    "not_removable",
+                    FaultCode::NotRemovable,
                     "the device is not in a hot-plug slot and cannot be hot-removed",
                     "stop the VM first; machine types from q35-lqx-3 on can hot-remove any disk or NIC \
                      that has a PCI slot to itself",
@@ -374,8 +388,9 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 PlugDevice::Nic(mac) => {
                     let nic = record.nics.iter().find(|nic| nic.mac == *mac);
                     let nic = record.effective_nic(nic.ok_or_else(gone)?);
-                    let nic = vm_plan::planned_nic_on_network(&nic, state)
-                        .map_err(|error| fault("invalid", chain(&error), "update the VM"))?;
+                    let nic = vm_plan::planned_nic_on_network(&nic, state).map_err(|error| {
+                        fault(FaultCode::Invalid, chain(&error), "update the VM")
+                    })?;
                     Ok(PlannedDevice::Nic(nic))
                 }
                 PlugDevice::Pci(address) => {
@@ -421,7 +436,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                             || disks::awaits_copier(&self.agreed, vm, &fault)
                             || self.awaits_pool_reserve(vm, &fault) =>
                     {
-                        let locked = fault.code == LOCKED;
+                        let locked = fault.code == FaultCode::VolumeLocked;
                         self.waits(vm, generation, fault).await?;
                         if locked {
                             // Its last host may be cut off from all but the pool.
@@ -437,7 +452,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 }
             }
         };
-        warn!(%vm, generation, code = failed.code, cause = failed.cause, "could not start a VM");
+        warn!(%vm, generation, code = failed.code.as_str(), cause = failed.cause, "could not start a VM");
         let report = VmReport::LaunchFailed(failed);
         Ok(self
             .agreed
@@ -460,7 +475,11 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
             .read(|state| state.vm(vm).is_some_and(is_unexplained))
         {
             let cause = "this host is taking over the VM's disks from its former host";
-            let why = fault(CONNECTING, cause, "the VM starts automatically");
+            let why = fault(
+                FaultCode::PoolConnecting,
+                cause,
+                "the VM starts automatically",
+            );
             // The start does not depend on this report.
             let _ = self.waits(vm, generation, why).await;
         }
@@ -474,7 +493,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
                 .vm(vm)
                 .is_some_and(|it| state.may_use_pool_reserve(it))
         };
-        fault.code == "no_space" && self.agreed.read(may_use)
+        fault.code == FaultCode::NoSpace && self.agreed.read(may_use)
     }
 
     /// What it needs is away, or still locked by a host that was lost: it is tried again, and its record says why.
@@ -486,7 +505,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
         if told {
             return Ok(());
         }
-        info!(%vm, generation, code = why.code, cause = why.cause, "a VM is waiting for its storage");
+        info!(%vm, generation, code = why.code.as_str(), cause = why.cause, "a VM is waiting for its storage");
         let report = VmReport::Waits(why);
         Ok(self
             .agreed

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::images::{ImageFormat, ImagePhase};
 use api::units::{Mib, Percent};
@@ -19,8 +20,7 @@ use tracing::{debug, info, warn};
 
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::error::LOCKED;
-use crate::storage::pools::{Pools, VOLUME_CHANGED};
+use crate::storage::pools::Pools;
 use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmRequest, fault};
@@ -232,7 +232,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
             Ok(None) => return Ok(true),
             Ok(Some(change)) => Command::Encryption { change },
             Err(fault) if passes(&fault) => return Ok(false),
-            Err(fault) if fault.code == VOLUME_CHANGED => Command::VolumeObserved {
+            Err(fault) if fault.code == FaultCode::VolumeChanged => Command::VolumeObserved {
                 volume,
                 report: Report::Failed(fault),
             },
@@ -294,7 +294,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
                     return Ok(IDLE);
                 }
                 let lost = fault(
-                    "volume_lost",
+                    FaultCode::VolumeLost,
                     "the image file is missing from the host",
                     "restore it from a backup; if the file has returned, run `lqx pool survey`",
                 );
@@ -369,7 +369,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
         // On NFS 4.1, only the process that holds a file's write lock may extend it.
         let is_locked = match self.backends.volumes.grow(volume, bytes).await {
             Ok(()) => false,
-            Err(fault) if fault.code == LOCKED => true,
+            Err(fault) if fault.code == FaultCode::VolumeLocked => true,
             Err(fault) => return Err(fault),
         };
         // Read behind that: a VM that is started from now on finds it as it is.
@@ -431,7 +431,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
         let cancelled = || {
             let next = "delete the volume if it remains";
             Some(Report::Failed(fault(
-                "wrong_phase",
+                FaultCode::WrongPhase,
                 "the task was cancelled",
                 next,
             )))
@@ -450,7 +450,7 @@ impl<A: Agreed, B: BackendTypes> VolumeLoop<A, B> {
                         Some(Report::Ready)
                     }
                     Err(_) if is_cancelled => cancelled(),
-                    Err(fault) if passes(&fault) || fault.code == "volume_in_use" => {
+                    Err(fault) if passes(&fault) || fault.code == FaultCode::VolumeInUse => {
                         self.defer(volume, fault).await;
                         None
                     }

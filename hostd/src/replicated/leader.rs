@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::units::Millis;
 use hostd_state::records::pools::replicated::{CephHealth, Desired, Stage};
 use hostd_state::transitions::pools::replicated::ReplicationChange;
@@ -74,7 +75,7 @@ fn overdue(desired: &Desired, age: Duration, unreachable: Duration) -> Option<Fa
     let network = "check that the hosts reach each other on TCP ports 3300 and 6800 to 7568, and with their MTU";
     if unreachable.min(age) > QUORUM_WITHIN {
         let cause = "the pool's monitors did not form a quorum";
-        return Some(fault("timeout", cause, network));
+        return Some(fault(FaultCode::Timeout, cause, network));
     }
     let health = layout.health.as_ref();
     let mut disks = layout.disks.iter();
@@ -85,7 +86,7 @@ fn overdue(desired: &Desired, age: Duration, unreachable: Duration) -> Option<Fa
         ),
         None => "the pool's disks did not connect to each other".to_owned(),
     };
-    (age > SERVING_WITHIN).then(|| fault("timeout", cause, network))
+    (age > SERVING_WITHIN).then(|| fault(FaultCode::Timeout, cause, network))
 }
 
 impl Replicator {

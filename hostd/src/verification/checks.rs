@@ -9,7 +9,6 @@ use api::units::Percent;
 use api::verification::VerificationRequest;
 use hostd_state::jobs::verification::VerificationChange;
 use hostd_state::records::cluster::VerificationRecord;
-use hostd_state::records::refused::code_name;
 use hostd_state::rules::access::Resource;
 use hostd_state::{Fault, State};
 use hostd_verify::Event;
@@ -161,7 +160,7 @@ fn caller_of(state: &State, record: &VerificationRecord) -> Option<Caller> {
 }
 
 fn failure(code: ErrorCode, cause: &str, next: &str) -> Fault {
-    Fault::new(code_name(code), cause, next)
+    Fault::new(code.into(), cause, next)
 }
 
 fn shortened(mut text: String) -> String {

@@ -119,6 +119,7 @@ mod tests {
     use std::future::pending;
     use std::sync::Arc;
 
+    use api::FaultCode;
     use tokio::time::{Instant, sleep, timeout};
 
     use super::*;
@@ -161,7 +162,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_failure_backs_off() {
         let mut workers = Workers::<u8>::new();
-        let fault = hostd_sys::fault("unavailable", "no quorum", "wait");
+        let fault = hostd_sys::fault(FaultCode::Unavailable, "no quorum", "wait");
         for (result, waits) in [(Ok(()), false), (Err(fault), true)] {
             let began = Instant::now();
             workers.spawn_with_back_off(1, SECOND, std::future::ready(result));

@@ -3,15 +3,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use api::FaultCode;
 use api::units::Bytes;
 use hostd_state::Fault;
 use hostd_sys::fault;
 use hostd_sys::report::chain;
 
 use crate::convert::ConvertError;
-
-/// The fault's code when a file on a server is locked by somebody else.
-pub const LOCKED: &str = "volume_locked";
 
 /// Why something was not done.
 #[derive(Debug, thiserror::Error)]
@@ -76,24 +74,24 @@ impl From<StorageError> for Fault {
         };
         let (code, next) = match &error {
             StorageError::Full { .. } => (
-                "no_space",
+                FaultCode::NoSpace,
                 "delete volumes, snapshots or images, or raise the overcommit limit; then try again",
             ),
             StorageError::ImageLarger { .. } => (
-                "image_too_large",
+                FaultCode::ImageTooLarge,
                 "create the volume at least as large as the image",
             ),
-            StorageError::Busy { .. } => ("volume_in_use", "wait for that process to exit"),
+            StorageError::Busy { .. } => (FaultCode::VolumeInUse, "wait for that process to exit"),
             StorageError::Locked { .. } => (
-                LOCKED,
+                FaultCode::VolumeLocked,
                 "the lock is released when its process exits or, after a host failure, when the NFS lease expires",
             ),
             StorageError::NoFirmware { .. } => (
-                "no_firmware",
+                FaultCode::NoFirmware,
                 "boot the VM from a kernel, or install an image with firmware on the host",
             ),
             StorageError::Io { .. } | StorageError::Convert(_) | StorageError::Worker => {
-                ("storage_error", "check the host's disk and log")
+                (FaultCode::StorageError, "check the host's disk and log")
             }
         };
         fault(code, chain(&error), next)

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use api::FaultCode;
 use aws_lc_rs::key_wrap::{AES_256, AesKek, KeyWrap};
 use hostd_state::records::encryption::{KeyLabel, KeyOwner};
 use hostd_state::{Fault, State};
@@ -13,11 +14,6 @@ use vmm::crypt::Key;
 use zeroize::Zeroizing;
 
 use crate::locked;
-
-/// The fault code of a key that this host does not have yet. The operation is retried.
-pub const KEY_UNAVAILABLE: &str = "key_unavailable";
-/// The fault code of a key that does not fit.
-pub const WRONG_KEY: &str = "wrong_key";
 
 /// A key that wraps data keys.
 #[derive(Clone)]
@@ -94,7 +90,7 @@ impl Keyring {
             .ok_or_else(|| {
                 let cause = format!("cluster key {id} does not open the wrapped key");
                 fault(
-                    WRONG_KEY,
+                    FaultCode::WrongKey,
                     cause,
                     "restore the key label or the volume from a backup",
                 )
@@ -115,7 +111,7 @@ pub(crate) fn label_of(state: &State, owner: KeyOwner) -> Result<Option<KeyLabel
 
 fn unavailable(cause: &str) -> Fault {
     let next = "the host retries; check the key server, or import the exported cluster keys";
-    fault(KEY_UNAVAILABLE, cause, next)
+    fault(FaultCode::KeyUnavailable, cause, next)
 }
 
 #[cfg(test)]
@@ -135,8 +131,14 @@ mod tests {
 
         let mislabelled = KeyLabel::new(&other.id(), label.wrapped()).unwrap();
         keyring.insert(other);
-        assert_eq!(keyring.open(&label).unwrap_err().code, KEY_UNAVAILABLE);
-        assert_eq!(keyring.open(&mislabelled).unwrap_err().code, WRONG_KEY);
+        assert_eq!(
+            keyring.open(&label).unwrap_err().code,
+            FaultCode::KeyUnavailable
+        );
+        assert_eq!(
+            keyring.open(&mislabelled).unwrap_err().code,
+            FaultCode::WrongKey
+        );
         keyring.insert(right);
         assert_eq!(keyring.open(&label).unwrap(), key);
     }

@@ -13,6 +13,7 @@ use std::fs::File;
 use std::future::Future;
 use std::path::PathBuf;
 
+use api::FaultCode;
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::images::ImageFormat;
@@ -56,9 +57,9 @@ pub use vm_state::{checkpoints, firmware, suspended, tpm};
 
 /// It passes by itself: a server that is away, or a lock that it still keeps for a host that was lost.
 pub fn passes(fault: &Fault) -> bool {
-    fault.code == shared::AWAY
-        || fault.code == error::LOCKED
-        || fault.code == keyring::KEY_UNAVAILABLE
+    fault.code == FaultCode::PoolAway
+        || fault.code == FaultCode::VolumeLocked
+        || fault.code == FaultCode::KeyUnavailable
 }
 
 /// A volume that shall be.
@@ -238,7 +239,7 @@ pub trait Volumes: Overlays {
         _state: point_in_time::FirmwareState,
     ) -> impl Future<Output = Result<(), Fault>> + Send {
         let cause = "this storage backend cannot restore UEFI variables or TPM state";
-        let fault = hostd_sys::fault("not_implemented", cause, "use another backend");
+        let fault = hostd_sys::fault(FaultCode::NotImplemented, cause, "use another backend");
         std::future::ready(Err(fault))
     }
 
@@ -351,7 +352,7 @@ pub trait Images: Send + Sync + 'static {
     ) -> impl Future<Output = Result<String, Fault>> + Send {
         let cause = "this image store cannot copy disks";
         std::future::ready(Err(hostd_sys::fault(
-            "template_failed",
+            FaultCode::TemplateFailed,
             cause,
             "use another store",
         )))
@@ -379,7 +380,11 @@ pub trait Images: Send + Sync + 'static {
         _promise: Promise,
     ) -> impl Future<Output = Result<(), Fault>> + Send {
         let cause = "this image store cannot extract files from an OVA";
-        let fault = hostd_sys::fault("not_implemented", cause, "upload the ISO image separately");
+        let fault = hostd_sys::fault(
+            FaultCode::NotImplemented,
+            cause,
+            "upload the ISO image separately",
+        );
         std::future::ready(Err(fault))
     }
 

@@ -2,6 +2,8 @@
 
 use std::error::Error;
 
+use api::FaultCode;
+
 /// The error and all its causes on one line: `could not x: could not y: no such file`.
 pub fn chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
@@ -19,6 +21,6 @@ pub fn chain(error: &dyn Error) -> String {
 }
 
 /// Builds a fault from a stable code, its cause and the remedy.
-pub fn fault(code: &str, cause: impl Into<String>, next: &str) -> hostd_state::Fault {
+pub fn fault(code: FaultCode, cause: impl Into<String>, next: &str) -> hostd_state::Fault {
     hostd_state::Fault::new(code, cause, next)
 }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::launch_config;
+use api::FaultCode;
 use api::ids::{ImageId, TaskId, VmId, VolumeId};
 use api::images::ImageFormat;
 use api::units::Percent;
@@ -244,7 +245,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         .request(vm, VmRequest::GrowDisk(volume, 2 << 20))
         .await
         .unwrap_err();
-    assert_eq!(early.code, "disk_not_grown");
+    assert_eq!(early.code, FaultCode::DiskNotGrown);
     pool.grow(volume, 2 << 20).await.unwrap();
     supervisors
         .request(vm, VmRequest::GrowDisk(volume, 2 << 20))
@@ -408,7 +409,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         force,
     };
     let stays = plugged(&supervisors, vm, remove(volume, true)).await;
-    assert_eq!(stays.unwrap_err().code, "not_removable");
+    assert_eq!(stays.unwrap_err().code, FaultCode::NotRemovable);
 
     // Both kinds of disk go on in other files, while the guest hardly stands.
     let overlays = [(volume, 4), (late, 5)].map(|(volume, number)| Overlay { volume, number });
@@ -436,7 +437,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         let device = devices.iter().find(|device| device.id == id).unwrap();
         assert_eq!(device.overlay, overlay.number);
         let busy = pool.remove_overlay(overlay).await.unwrap_err();
-        assert_eq!(busy.code, "volume_in_use");
+        assert_eq!(busy.code, FaultCode::VolumeInUse);
     }
     reaches(&supervisors, vm, |phase| *phase == Phase::Running).await;
 
@@ -483,7 +484,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
         .await
         .unwrap();
     let busy = pool.remove_base(image).await.unwrap_err();
-    assert_eq!(busy.code, "volume_in_use");
+    assert_eq!(busy.code, FaultCode::VolumeInUse);
     let gone = plugged(&supervisors, vm, remove(clone, true)).await;
     assert_eq!(gone, Ok(()));
     pool.remove_base(image).await.unwrap();
@@ -494,7 +495,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     drop(supervisors);
     assert_eq!(
         pool.open(volume, false).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
 
     // The next daemon adopts it.
@@ -502,7 +503,10 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     assert_eq!(heir.list()[0].generation, 3);
     reaches(&heir, vm, |phase| *phase == Phase::Running).await;
     assert_eq!(heir.pid(vm), Some(pid));
-    assert_eq!(heir.forget(vm).await.unwrap_err().code, "still_running");
+    assert_eq!(
+        heir.forget(vm).await.unwrap_err().code,
+        FaultCode::StillRunning
+    );
     // With the disk that came meanwhile, which can go again.
     let devices = heir
         .request(vm, VmRequest::Devices)
@@ -519,7 +523,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     assert_eq!(came, [&disk_id(late)]);
     assert_eq!(
         pool.open(late, false).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     assert_eq!(plugged(&heir, vm, remove(late, true)).await, Ok(()));
     drop(pool.open(late, false).await.unwrap());
@@ -633,7 +637,7 @@ async fn firmware_runs_inside_the_walls_and_its_variables_stay() {
     };
     let vm = plan.vm;
     let files = match pool.firmware(vm, false).await {
-        Err(fault) if fault.code == "no_firmware" => {
+        Err(fault) if fault.code == FaultCode::NoFirmware => {
             eprintln!("SKIP: {}", fault.cause);
             return;
         }
@@ -663,7 +667,7 @@ async fn firmware_runs_inside_the_walls_and_its_variables_stay() {
     assert_eq!(counters["flash_volume_errors_total"], 0);
     assert_eq!(
         pool.firmware(vm, false).await.unwrap_err().code,
-        "volume_in_use",
+        FaultCode::VolumeInUse,
         "nobody else writes them"
     );
 

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::common::in_namespace;
+use api::FaultCode;
 use api::ids::NetworkId;
 use dhcproto::v4::{DhcpOption, Message, MessageType, OptionCode};
 use dhcproto::{Decodable, Decoder, Encodable};
@@ -230,7 +231,7 @@ fn an_uplink_joins_the_bridge_with_its_hardware_address_and_the_hosts_own_addres
         };
         assert_eq!(
             links.ensure(on("eth8")).await.unwrap_err().code,
-            "no_such_nic"
+            FaultCode::NoSuchNic
         );
         let nic = kernel.link("eth9").await.unwrap().unwrap();
         links.ensure(on("eth9")).await.unwrap();
@@ -256,7 +257,7 @@ fn an_uplink_joins_the_bridge_with_its_hardware_address_and_the_hosts_own_addres
         };
         assert_eq!(
             links.ensure(other.clone()).await.unwrap_err().code,
-            "nic_in_use"
+            FaultCode::NicInUse
         );
         links.remove(other.network).await.unwrap();
 

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{Alone, host, name};
+use api::FaultCode;
 use api::ids::{HostId, ImageId, NetworkId, TaskId, VmId, VolumeId};
 use api::images::{ImageCreate, ImageFormat, ImageKind};
 use api::names::Ref;
@@ -467,7 +468,7 @@ async fn what_the_guest_does_is_reported_and_cleared_away() {
 async fn a_launch_that_fails_is_told_with_its_reason_and_not_repeated() {
     let world = World::new();
     world.settle().await;
-    let no_kvm = Fault::new("no_kvm", "there is no /dev/kvm", "n");
+    let no_kvm = Fault::new(FaultCode::NoKvm, "there is no /dev/kvm", "n");
     world.hands.launcher.fail(Some(no_kvm));
     let task = world.start();
     world.settle().await;
@@ -521,9 +522,9 @@ async fn a_deaf_guest_is_ended_when_its_time_is_over() {
 #[tokio::test]
 async fn a_full_pool_and_a_missing_cable_are_told_and_a_cable_is_found_again() {
     let world = World::new();
-    let fault = |code: &str| Fault::new(code, "cause", "next");
-    world.hands.volumes.fail(Some(fault("no_space")));
-    world.hands.links.fail(Some(fault("network_error")));
+    let fault = |code: FaultCode| Fault::new(code, "cause", "next");
+    world.hands.volumes.fail(Some(fault(FaultCode::NoSpace)));
+    world.hands.links.fail(Some(fault(FaultCode::NetworkError)));
     world.settle().await;
     let volume = world
         .agreed
@@ -531,7 +532,7 @@ async fn a_full_pool_and_a_missing_cable_are_told_and_a_cable_is_found_again() {
         .unwrap();
     assert_eq!(
         (volume.phase, volume.condition.unwrap().code),
-        (VolumePhase::Failed, "no_space".into())
+        (VolumePhase::Failed, FaultCode::NoSpace)
     );
     let network = || {
         world
@@ -712,7 +713,7 @@ async fn devices_come_and_go_while_a_vm_runs() {
     assert_eq!(launcher.size(world.vm), Some((512, 3)));
 
     // What does not get in is not in the record; what does not get out still is.
-    launcher.fail(Some(Fault::new("guest_silent", "no", "again")));
+    launcher.fail(Some(Fault::new(FaultCode::GuestSilent, "no", "again")));
     let add = change(nic("02:00:00:00:00:03"));
     let mac = late.to_owned();
     let remove = change(VmChange::RemoveNic { mac, force });
@@ -832,8 +833,8 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
     assert_eq!(launcher.grown(), [(world.vm, world.volume, 66 << 20)]);
 
     // What its process refuses is told, and asked again it is done again.
-    let fault = |code: &str| Fault::new(code, "no", "again");
-    launcher.fail(Some(fault("disk_not_grown")));
+    let fault = |code: FaultCode| Fault::new(code, "no", "again");
+    launcher.fail(Some(fault(FaultCode::DiskNotGrown)));
     let task = grow(67);
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));
@@ -843,7 +844,7 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!((size(), there()), (67, 67));
-    world.hands.volumes.fail(Some(fault("no_space")));
+    world.hands.volumes.fail(Some(fault(FaultCode::NoSpace)));
     let task = grow(68);
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));
@@ -862,6 +863,6 @@ async fn a_lost_volume_is_told_once() {
         .unwrap();
     assert_eq!(
         (volume.phase, volume.condition.unwrap().code),
-        (VolumePhase::Failed, "volume_lost".into())
+        (VolumePhase::Failed, FaultCode::VolumeLost)
     );
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd, RawFd};
 
+use api::FaultCode;
 use api::ids::VolumeId;
 use hostd_state::Fault;
 use vmm::config::{OnDemandConfig, VmmConfig};
@@ -13,9 +14,6 @@ use vmm::disk::on_demand::CopyId;
 use crate::plan::disk_id;
 use crate::{OpenedDisk, PlannedDisk, fault};
 
-/// The code of [`map_lost`].
-pub const MAP_LOST: &str = "copy_map_lost";
-
 /// A volume has one copy at a time. The maps of successive copies differ in their file names.
 pub fn copy_id(volume: VolumeId) -> CopyId {
     volume.0.into_bytes()
@@ -24,7 +22,7 @@ pub fn copy_id(volume: VolumeId) -> CopyId {
 /// Without its map, a volume's copied and written blocks cannot be told from the missing ones.
 pub fn map_lost(volume: VolumeId, why: &str) -> Fault {
     fault(
-        MAP_LOST,
+        FaultCode::CopyMapLost,
         format!("the record of the copied blocks of volume {volume} is unusable: {why}"),
         "delete the VM with its volumes, then copy it again; what the guest has written is lost",
     )

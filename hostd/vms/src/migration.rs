@@ -14,6 +14,7 @@ use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 pub use vmm::migration::{BANDWIDTH_MIN, Progress, STREAMS_MAX, SendPhase, Stats};
@@ -60,7 +61,7 @@ impl MigrationStatus {
     /// A failure with the code `migration_failed`.
     pub fn failed(cause: impl Into<String>) -> Self {
         Self::Failed(fault(
-            "migration_failed",
+            FaultCode::MigrationFailed,
             cause,
             "check the logs of both hosts, then retry",
         ))
@@ -69,7 +70,7 @@ impl MigrationStatus {
     /// The result of [`Migrator::abort`], with the code `migration_aborted`.
     pub fn aborted() -> Self {
         Self::Failed(fault(
-            "migration_aborted",
+            FaultCode::MigrationAborted,
             "the migration was aborted",
             "the VM keeps running on its host",
         ))

@@ -1,5 +1,6 @@
 //! Turns the errors of a VM process into faults. The process's messages are not trusted.
 
+use api::FaultCode;
 use hostd_state::Fault;
 use hostd_sys::report::chain;
 use vmm::control::{Refusal, RefusalCode};
@@ -14,11 +15,11 @@ pub(super) const RETRIED: &str = "the host retries automatically";
 
 /// The process has given no usable answer.
 pub(super) fn silent(cause: &str) -> Fault {
-    fault("vm_silent", shortened(cause), RETRIED)
+    fault(FaultCode::VmSilent, shortened(cause), RETRIED)
 }
 
 /// The process has refused, or cannot parse the request.
-pub(super) fn refused(refusal: &Refusal, code: &str, next: &str) -> Fault {
+pub(super) fn refused(refusal: &Refusal, code: FaultCode, next: &str) -> Fault {
     outdated(refusal).unwrap_or_else(|| fault(code, shortened(&refusal.message), next))
 }
 
@@ -26,15 +27,18 @@ pub(super) fn refused(refusal: &Refusal, code: &str, next: &str) -> Fault {
 pub(super) fn plug_fault(refusal: &Refusal) -> Fault {
     let (code, next) = match refusal.code {
         RefusalCode::NoSlot => (
-            "no_free_slot",
+            FaultCode::NoFreeSlot,
             "detach a hot-added device, or stop the VM first",
         ),
-        RefusalCode::NotRemovable => ("not_removable", "stop the VM first"),
+        RefusalCode::NotRemovable => (FaultCode::NotRemovable, "stop the VM first"),
         RefusalCode::GuestSilent => (
-            "guest_silent",
+            FaultCode::GuestSilent,
             "check whether the guest is using the resource, or stop the VM first; device removal can be forced",
         ),
-        _ => ("not_plugged", "check the host's log, then try again"),
+        _ => (
+            FaultCode::NotPlugged,
+            "check the host's log, then try again",
+        ),
     };
     refused(refusal, code, next)
 }
@@ -43,11 +47,11 @@ pub(super) fn plug_fault(refusal: &Refusal) -> Fault {
 pub(super) fn save_fault(refusal: &Refusal) -> Fault {
     let (code, next) = match refusal.code {
         RefusalCode::Unsavable => (
-            "not_savable",
+            FaultCode::NotSavable,
             "stop the VM and remove that device, or shut the VM down instead",
         ),
         _ => (
-            "not_suspended",
+            FaultCode::NotSuspended,
             "check that the host's disk has enough free space for the VM's memory, then try again",
         ),
     };
@@ -55,14 +59,14 @@ pub(super) fn save_fault(refusal: &Refusal) -> Fault {
 }
 
 /// A step of a move or merge has failed. After `vm_silent` the step can be repeated.
-pub(super) fn step_fault(error: ControlError, code: &str, next: &str) -> Fault {
+pub(super) fn step_fault(error: ControlError, code: FaultCode, next: &str) -> Fault {
     match error {
         // The process is busy, for example with a memory dump.
         ControlError::Refused(refusal) if refusal.code == RefusalCode::WrongState => {
-            refused(&refusal, "vm_silent", next)
+            refused(&refusal, FaultCode::VmSilent, next)
         }
         ControlError::Refused(refusal) => refused(&refusal, code, next),
-        error => fault("vm_silent", chain(&error), next),
+        error => fault(FaultCode::VmSilent, chain(&error), next),
     }
 }
 
@@ -71,7 +75,7 @@ pub(super) fn step_fault(error: ControlError, code: &str, next: &str) -> Fault {
 pub(super) fn outdated(refusal: &Refusal) -> Option<Fault> {
     (refusal.code == RefusalCode::Malformed).then(|| {
         fault(
-            "vmm_outdated",
+            FaultCode::VmmOutdated,
             "the VM runs in an older VMM version that does not support this operation",
             "run `lqx vm live-upgrade` for the VM, or migrate or restart it, then try again",
         )

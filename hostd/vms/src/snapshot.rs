@@ -6,6 +6,7 @@
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::guests::GuestAgentProvider as Provider;
 use api::ids::VmId;
 use hostd_state::Fault;
@@ -104,10 +105,10 @@ pub(super) async fn take(
         Ok(_) => Ok(was_held),
         Err(error @ ControlError::Refused(_)) => {
             let next = "check the host's log, or stop the VM first";
-            Err(fault("not_taken", chain(&error), next))
+            Err(fault(FaultCode::NotTaken, chain(&error), next))
         }
         Err(error) => Err(fault(
-            "vm_silent",
+            FaultCode::VmSilent,
             chain(&error),
             "the host checks again automatically",
         )),
@@ -180,7 +181,7 @@ async fn switch(folder: &VmFolder, operation: Operation) -> Result<(), Fault> {
     match ask_with(&folder.control(), operation, &[], ANSWER_WITHIN).await {
         Err(ControlError::Refused(refusal)) if refusal.code == RefusalCode::WrongState => Ok(()),
         Err(error) => Err(fault(
-            "vm_silent",
+            FaultCode::VmSilent,
             chain(&error),
             "the host retries automatically",
         )),

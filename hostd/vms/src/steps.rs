@@ -322,6 +322,7 @@ fn plug_step(want: &WantedVm, generation: u64, have: &LocalVm) -> Option<Step> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::FaultCode;
     use api::ids::VolumeId;
     use hostd_state::records::vms::changes::{PlugDevice, PlugHow};
     use hostd_sys::fault;
@@ -484,7 +485,7 @@ mod tests {
         };
         let next = Some(Step::Plug(vm, 7, second.clone()));
         assert_eq!(step(&wanted, &there), next);
-        let silent = fault("guest_silent", "no", "force it");
+        let silent = fault(FaultCode::GuestSilent, "no", "force it");
         there.plugs.insert(second.task, Some(Err(silent.clone())));
         let told = Some(Step::Plugged(vm, 7, second.task, Some(silent)));
         assert_eq!(step(&wanted, &there), told);

@@ -24,6 +24,7 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::guests::{GuestAgentProvider, GuestFileSystem, GuestInterface};
 use api::ids::{TaskId, VmId, VolumeId};
 use api::limits::RateLimits;
@@ -310,12 +311,12 @@ impl Launcher for Supervisors {
     async fn forget(&self, vm: VmId) -> Result<(), Fault> {
         if self.pid(vm).is_some() {
             let cause = "the process is still running";
-            return Err(fault("still_running", cause, RETRIED));
+            return Err(fault(FaultCode::StillRunning, cause, RETRIED));
         }
         let shared = Arc::clone(&self.shared);
         let cleared = spawn_blocking(move || shared.clean_up(vm)).await;
         let cleared = cleared.unwrap_or_else(|error| Err(chain(&error)));
-        cleared.map_err(|cause| fault("not_cleared", cause, RETRIED))?;
+        cleared.map_err(|cause| fault(FaultCode::NotCleared, cause, RETRIED))?;
         self.shared.vms().remove(&vm);
         self.shared.signal_change();
         Ok(())

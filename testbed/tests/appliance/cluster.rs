@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use api::FaultCode;
 use api::affinity::Affinity;
 use api::client::{Client, ClientError};
 use api::endpoints::{self, Accepted};
@@ -506,7 +507,8 @@ fn cluster_begins_anew_on_the_last_host_and_then_from_a_backup() -> Result<()> {
         last.ready(BOOT).await?;
         let down = api.vm_get(vm).await?.condition;
         ensure!(
-            down.as_ref().is_some_and(|it| it.code == "host_removed"),
+            down.as_ref()
+                .is_some_and(|it| it.code == FaultCode::HostRemoved),
             "{down:?}"
         );
         let note = left_on_disk(&api, vm).await?;

@@ -1,6 +1,7 @@
 //! What physical servers need: drivers, consoles on any UART, limits and time synchronization.
 
 use anyhow::{Context, Result, ensure};
+use api::FaultCode;
 use api::host_options::HostOptions;
 use testbed::agent::client::Agent;
 use testbed::artifacts::dist;
@@ -37,7 +38,7 @@ fn drivers_consoles_and_limits_suit_a_server() -> Result<()> {
         let missing = system
             .conditions
             .iter()
-            .find(|condition| condition.code == "no_driver");
+            .find(|condition| condition.code == FaultCode::NoDriver);
         let cause = &missing.context("no device lacks a driver")?.cause;
         ensure!(
             cause.contains("storage 1022:2020") && !cause.contains(','),
@@ -72,7 +73,7 @@ fn drivers_consoles_and_limits_suit_a_server() -> Result<()> {
         eventually("links and conditions are reported", secs(60), async || {
             let nics = api.host_get(host).await?.inventory.nics;
             let conditions = api.host_health_get(host).await?.conditions;
-            let has_condition = conditions.iter().any(|it| it.code == "no_driver");
+            let has_condition = conditions.iter().any(|it| it.code == FaultCode::NoDriver);
             Ok((has_condition && nics.iter().any(|it| it.carrier)).then_some(()))
         })
         .await?;

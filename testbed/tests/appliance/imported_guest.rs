@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api::FaultCode;
 use api::client::Client;
 use api::hosts::Host;
 use api::ids::VmId;
@@ -309,7 +310,7 @@ async fn anti_spoofing(site: &Site, neighbor: &Shell) -> Result<()> {
     site.lqx.ends(0, &set("off"))?;
     let raised = raised?;
     let text = format!("{raised:?}");
-    ensure!(raised.code == "anti_spoofing_drops", "{text}");
+    ensure!(raised.code == FaultCode::AntiSpoofingDrops, "{text}");
     ensure!(
         text.contains(MAC) && text.contains("--anti-spoofing off"),
         "{text}"

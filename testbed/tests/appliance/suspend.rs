@@ -3,11 +3,11 @@
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use api::ErrorCode;
 use api::client::Client;
 use api::ids::VmId;
 use api::units::Mib;
 use api::vms::{Vm, VmPhase, VmUpdate};
+use api::{ErrorCode, FaultCode};
 use testbed::expect::{eventually, refused, secs};
 use testbed::guest::{GuestConsole, Ready, demonstration_with_disk, phase, start};
 use testbed::lab::lab_test;
@@ -154,7 +154,7 @@ fn a_vm_without_room_is_not_suspended_and_waits_with_what_it_writes() -> Result<
         console.line(write).await?;
         eventually("it stands", secs(120), async || {
             let condition = api.vm_get(vm.id).await?.condition;
-            Ok(condition.filter(|condition| condition.code == "no_room"))
+            Ok(condition.filter(|condition| condition.code == FaultCode::NoRoom))
         })
         .await?;
         appliance.agent()?.remove("/data/lab-filler")?;

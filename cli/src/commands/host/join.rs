@@ -1,10 +1,10 @@
 //! `lqx host add`, `lqx host join` and `lqx host token`.
 
-use api::ErrorCode;
 use api::client::Client;
 use api::ids::JoinTokenId;
 use api::joining::{Invitation, JoinStart, JoinStatus, JoinTokenCreate};
 use api::users::Secret;
+use api::{ErrorCode, FaultCode};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -13,7 +13,12 @@ use crate::failure::Failure;
 use crate::output::{Details, Output, note, time};
 
 /// The reasons for not joining that waiting does not remove.
-const FINAL_CONDITIONS: [&str; 4] = ["invalid", "not_empty", "refused", "wrong_fingerprint"];
+const FINAL_CONDITIONS: [FaultCode; 4] = [
+    FaultCode::Invalid,
+    FaultCode::NotEmpty,
+    FaultCode::Refused,
+    FaultCode::WrongFingerprint,
+];
 
 /// A host that has been installed but has no users yet.
 #[derive(Debug, Args)]
@@ -107,7 +112,7 @@ impl NewHost {
         let status = client.system_join(&JoinStart { to, setup_token }).await?;
         let machine = &self.machine;
         let text = match &status.condition {
-            Some(it) if FINAL_CONDITIONS.contains(&it.code.as_str()) => {
+            Some(it) if FINAL_CONDITIONS.contains(&it.code) => {
                 let (cause, next) = (&it.cause, &it.next);
                 return Err(Failure::Ended(format!(
                     "{machine} could not join: {cause}\n  hint: {next}"

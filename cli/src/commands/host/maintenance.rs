@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::client::Client;
 use api::hosts::{Host, MaintenanceSet, StayingVm};
 use api::ids::HostId;
@@ -140,13 +141,13 @@ async fn wait_for_evacuation(
 
 /// Whether the VM is moving, or the cluster is waiting a limited time for its backup.
 fn is_leaving(vm: &StayingVm) -> bool {
-    vm.condition.code == "leaving_host"
+    vm.condition.code == FaultCode::LeavingHost
 }
 
 fn will_move(vm: &StayingVm) -> bool {
     matches!(
-        vm.condition.code.as_str(),
-        "waits_to_leave" | "leaving_host"
+        vm.condition.code,
+        FaultCode::WaitsToLeave | FaultCode::LeavingHost
     )
 }
 

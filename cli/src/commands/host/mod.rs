@@ -14,12 +14,13 @@ mod show;
 
 use std::path::{Path, PathBuf};
 
+use api::FaultCode;
 use api::affinity::ZoneSet;
 use api::client::Client;
 use api::hosts::{HostRename, HostUpdate};
 use api::ids::ExportId;
 use api::names::{Name, Ref};
-use api::system::{POWER_ABANDONED, PowerAction, PowerRequest, STOPPING_GUESTS};
+use api::system::{PowerAction, PowerRequest};
 use clap::Subcommand;
 use serde_json::json;
 
@@ -343,11 +344,11 @@ async fn await_power(client: &Client, host: &Ref) -> Result<(), Failure> {
         if let Ok(Ok(health)) =
             tokio::time::timeout(ANSWER_WITHIN, client.host_health_get(host)).await
         {
-            let find = |code: &str| health.conditions.iter().find(|it| it.code == code);
-            if let Some(why) = find(POWER_ABANDONED) {
+            let find = |code: FaultCode| health.conditions.iter().find(|it| it.code == code);
+            if let Some(why) = find(FaultCode::PowerAbandoned) {
                 return Err(Failure::Ended(format!("{}; {}", why.cause, why.next)));
             }
-            let Some(progress) = find(STOPPING_GUESTS) else {
+            let Some(progress) = find(FaultCode::StoppingGuests) else {
                 break;
             };
             (misses, polls) = (0, polls + 1);

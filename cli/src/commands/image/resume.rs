@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use api::ErrorCode;
 use api::client::Client;
 use api::images::{Image, ImageCreate, ImagePhase};
 use api::names::Ref;
+use api::{ErrorCode, FaultCode};
 use indicatif::ProgressBar;
 
 use super::source::Source;
@@ -106,7 +106,8 @@ impl Transfer<'_> {
         if self.has_sent {
             // The connection may have closed before the host's answer arrived.
             let image = client.image_get(id).await?;
-            let is_final = |code: &str| image.phase == ImagePhase::Failed || code == "no_space";
+            let is_final =
+                |code: &FaultCode| image.phase == ImagePhase::Failed || *code == FaultCode::NoSpace;
             if let Some(why) = image.condition.as_ref().filter(|it| is_final(&it.code)) {
                 return Err(Failure::Ended(format!("{}; {}", why.cause, why.next)));
             }

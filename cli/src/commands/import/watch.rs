@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::client::Client;
 use api::import_plans::{ImportPhase, ImportPlan, ImportPlanVm, ImportStage};
 use api::names::Name;
@@ -47,10 +48,10 @@ impl Goal {
     /// Judges a VM for which the command no longer waits.
     fn is_reached(self, vm: &ImportPlanVm) -> bool {
         let error = vm.cutover_error.as_ref();
-        let is_down = (vm.condition.as_ref()).is_some_and(|it| it.code == "not_started");
+        let is_down = (vm.condition.as_ref()).is_some_and(|it| it.code == FaultCode::NotStarted);
         let has_failed = vm.phase == ImportPhase::Failed
             || is_down
-            || error.is_some_and(|it| it.code != "cutover_cancelled");
+            || error.is_some_and(|it| it.code != FaultCode::CutoverCancelled);
         let is_done = vm.phase == ImportPhase::Done;
         match self {
             Self::Idle => !has_failed,

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::client::Client;
 use api::ids::SiteId;
 use api::names::Ref;
@@ -129,7 +130,8 @@ pub(super) async fn sync(
     if !wait.no_wait {
         // The other site stores a point even if it cannot update its standby.
         let is_done = |it: &Replica| {
-            !it.syncing && (it.condition.as_ref()).is_none_or(|it| it.code == "standby_failed")
+            !it.syncing
+                && (it.condition.as_ref()).is_none_or(|it| it.code == FaultCode::StandbyFailed)
         };
         wait_until(client, site, requested, wait.timeout, is_done).await?;
     }

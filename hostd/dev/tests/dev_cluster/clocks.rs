@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use api::FaultCode;
 use api::client::Client;
 use api::units::Millis;
 use api::users::SessionCreate;
@@ -127,10 +128,7 @@ async fn a_vm_that_stops_for_ten_minutes_raises_an_alert_with_the_reason() -> Re
     start_vm(&api, "deaf", "dev-1").await?;
     let task = api.vm_stop_within("deaf", 3600).await?.task;
     let waiting = api.task_get(task, None).await?.waiting;
-    assert_eq!(
-        waiting.map(|it| it.code).as_deref(),
-        Some("waits_for_guest")
-    );
+    assert_eq!(waiting.map(|it| it.code), Some(FaultCode::WaitsForGuest));
     for (minutes, count) in [(9, 0), (11, 1)] {
         host.shift_clock(minutes * 60)?;
         let found = alerts(&sign_in(&cluster, 0).await?, "vm_stuck").await?;

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
+use api::FaultCode;
 use api::client::Client;
 use api::ids::{TaskId, VmId};
 use hostd_dev::DevCluster;
@@ -231,7 +232,7 @@ async fn an_older_process_keeps_its_state_in_place_until_it_is_upgraded() -> Res
     let condition = site.api.vm_get("web").await?.condition;
     assert_eq!(
         condition.context("no condition")?.code,
-        "firmware_state_not_moved"
+        FaultCode::FirmwareStateNotMoved
     );
     let failed = site.api.task_wait(request().await?, TIMEOUT).await;
     assert!(format!("{failed:?}").contains("live-upgrade"), "{failed:?}");

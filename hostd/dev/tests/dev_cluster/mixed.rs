@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use api::FaultCode;
 use api::client::Client;
 use api::ids::VolumeId;
 use api::vms::Vm;
@@ -230,7 +231,7 @@ impl Site for DevSite {
             Fault::KilledDaemon => host.restart_daemon().await?,
             // Starts, snapshots, resizes and migrations fail in the host's VM processes.
             Fault::FullStorage => launcher.fail(Some(hostd_state::Fault::new(
-                "no_room",
+                FaultCode::NoRoom,
                 "No space left on device",
                 "free some space",
             ))),

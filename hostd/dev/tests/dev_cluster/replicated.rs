@@ -8,13 +8,13 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use api::ErrorCode;
 use api::client::ClientError;
 use api::hosts::{MaintenanceSet, Voting};
 use api::pools::Replication;
 use api::pools::replicated::{FailureDomain, PoolDiskPhase, ReplicationHealth};
 use api::system::{PowerAction, PowerRequest};
 use api::vms::VmPhase;
+use api::{ErrorCode, FaultCode};
 use hostd_testing::retry;
 use serde_json::{from_value, json};
 
@@ -231,7 +231,7 @@ async fn a_full_pool_accepts_writes_until_its_vm_has_failed_over() -> Result<()>
         let waits = vm
             .condition
             .as_ref()
-            .is_some_and(|it| it.code == "no_space");
+            .is_some_and(|it| it.code == FaultCode::NoSpace);
         ensure!(vm.phase == VmPhase::Starting && waits, "{vm:?}");
         Ok(())
     })

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use api::vms::VmExit;
 use hostd_state::Fault;
@@ -130,7 +131,7 @@ impl FakeLauncher {
 
     /// Like [`Self::with`], and fails as a request to a missing process does.
     fn call<T>(&self, vm: VmId, access: impl FnOnce(&mut Process) -> T) -> Result<T, Fault> {
-        let missing = || fault("vm_silent", "the process does not exist", RETRIED);
+        let missing = || fault(FaultCode::VmSilent, "the process does not exist", RETRIED);
         self.with(vm, access).ok_or_else(missing)
     }
 
@@ -142,7 +143,13 @@ impl FakeLauncher {
         table.failing.clone().map_or(Ok(()), Err)?;
         table.grown.push((vm, volume, bytes));
         let grown = process.guest_disks.grow(volume, bytes);
-        grown.map_err(|error| fault("disk_not_grown", error.to_string(), "resize it again"))
+        grown.map_err(|error| {
+            fault(
+                FaultCode::DiskNotGrown,
+                error.to_string(),
+                "resize it again",
+            )
+        })
     }
 
     fn move_disk(
@@ -157,7 +164,8 @@ impl FakeLauncher {
         table.move_steps.push(step);
         if let Some(process) = table.vms.get_mut(&vm) {
             let mirror = process.move_disk(volume, step, key, files);
-            let mirror = mirror.map_err(|it| fault("move_failed", it.to_string(), "try again"))?;
+            let mirror =
+                mirror.map_err(|it| fault(FaultCode::MoveFailed, it.to_string(), "try again"))?;
             if let Some(status) = mirror.filter(|_| table.failing.is_none()) {
                 return Ok(status);
             }

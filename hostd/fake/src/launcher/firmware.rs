@@ -5,6 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::VmId;
 use hostd_state::Fault;
 use hostd_storage::{FirmwareFiles, TpmState};
@@ -70,10 +71,15 @@ impl FakeLauncher {
         {
             let table = &mut *lock(&self.shared.table);
             if table.firmware.is_outdated {
-                return Err(fault("vmm_outdated", "an older VMM", "live-upgrade the VM"));
+                return Err(fault(
+                    FaultCode::VmmOutdated,
+                    "an older VMM",
+                    "live-upgrade the VM",
+                ));
             }
             let process = table.vms.get_mut(&vm);
-            let process = process.ok_or_else(|| fault("vm_silent", "no process", "retry"))?;
+            let process =
+                process.ok_or_else(|| fault(FaultCode::VmSilent, "no process", "retry"))?;
             table.firmware.closed.insert(vm, process.generation);
             if let Some(opened) = &mut process.opened {
                 opened.tpm = None;

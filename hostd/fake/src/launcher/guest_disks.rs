@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use api::vms::VmExit;
 use hostd_state::Fault;
@@ -250,7 +251,7 @@ impl FakeLauncher {
     /// The disks are opened here at the latest, which starts their copies.
     pub(super) fn read_copies(&self, vm: VmId) -> Result<Vec<Progress>, Fault> {
         let progress = self.with_running(vm, |it| Ok(it.open_disks()?.0.copies.progress()));
-        progress.map_err(|error| fault("vm_silent", error.to_string(), "wait"))
+        progress.map_err(|error| fault(FaultCode::VmSilent, error.to_string(), "wait"))
     }
 
     pub(super) fn attach_source(
@@ -264,7 +265,7 @@ impl FakeLauncher {
             copy.ok_or(io::ErrorKind::NotFound)?.attach(socket);
             Ok(())
         });
-        attached.map_err(|error| fault("vm_silent", error.to_string(), "wait"))
+        attached.map_err(|error| fault(FaultCode::VmSilent, error.to_string(), "wait"))
     }
 
     fn with_running<T>(
@@ -284,7 +285,8 @@ impl FakeLauncher {
         let server = self.with_running(vm, |process| {
             Server::begin(&process.open_disks()?.0.disks, &order.config, order.scratch)
         });
-        let server = server.map_err(|error| fault("not_taken", error.to_string(), "try again"))?;
+        let server =
+            server.map_err(|error| fault(FaultCode::NotTaken, error.to_string(), "try again"))?;
         std::thread::spawn(move || server.serve(&order.socket));
         Ok(false)
     }

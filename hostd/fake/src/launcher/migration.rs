@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::VmId;
 use api::vms::VmExit;
 use hostd_state::Fault;
@@ -286,7 +287,11 @@ impl Transfer {
 }
 
 fn refused(cause: &str) -> Fault {
-    fault("migration_refused", cause, "remove the cause, then retry")
+    fault(
+        FaultCode::MigrationRefused,
+        cause,
+        "remove the cause, then retry",
+    )
 }
 
 impl Migrator for FakeLauncher {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use api::FaultCode;
 use api::ids::{ImageId, VmId, VolumeId};
 use hostd_state::Fault;
 use hostd_state::records::encryption::KeyOwner;
@@ -14,7 +15,7 @@ use super::FakeVolumes;
 use crate::{empty_file, lock};
 
 fn interrupted(error: std::io::Error) -> Fault {
-    fault("transfer_interrupted", error.to_string(), "retry")
+    fault(FaultCode::TransferInterrupted, error.to_string(), "retry")
 }
 
 impl Transfers for FakeVolumes {
@@ -41,7 +42,7 @@ impl Transfers for FakeVolumes {
         from: &mut (impl AsyncRead + Unpin + Send),
     ) -> Result<(), Fault> {
         if from.read_u128().await.map_err(interrupted)? != plan.vm.0.as_u128() {
-            return Err(fault("transfer_invalid", "wrong VM", "retry"));
+            return Err(fault(FaultCode::TransferInvalid, "wrong VM", "retry"));
         }
         self.works()?;
         for files in &plan.volumes {

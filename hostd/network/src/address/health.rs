@@ -1,5 +1,6 @@
 //! Derives the host's network conditions from its links and its management address.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::host_network::Uplink;
 use api::units::Millis;
@@ -33,15 +34,19 @@ impl Management {
         };
         let retries = "the host keeps retrying; you can set a static address on the console";
         let all = [
-            ("no_link", Some(down.join("; ")), console),
-            ("uplink_degraded", Some(degraded.join("; ")), cables),
-            ("network_settings", problem, remedy),
-            ("no_management_address", no_address, retries),
-            ("address_conflict", conflict, "change one of the addresses"),
+            (FaultCode::NoLink, Some(down.join("; ")), console),
+            (FaultCode::UplinkDegraded, Some(degraded.join("; ")), cables),
+            (FaultCode::NetworkSettings, problem, remedy),
+            (FaultCode::NoManagementAddress, no_address, retries),
+            (
+                FaultCode::AddressConflict,
+                conflict,
+                "change one of the addresses",
+            ),
         ];
         let conditions = all.into_iter().filter_map(|(code, cause, next)| {
             Some(Condition {
-                code: code.to_owned(),
+                code,
                 cause: cause.filter(|it| !it.is_empty())?,
                 since: Millis::now(),
                 next: next.to_owned(),

@@ -1,5 +1,6 @@
 //! VLAN networks and trunks on one uplink.
 
+use api::FaultCode;
 use hostd_network::{Links, PortSpec};
 
 use crate::lab::{Node, bridged, driver, tagged};
@@ -51,7 +52,10 @@ async fn guests_reach_only_their_vlans_and_can_change_network() {
 
     let mut jumbo = bridged("nic0", Some(50));
     jumbo.options.mtu = Some(9000);
-    assert_eq!(links.ensure(jumbo).await.unwrap_err().code, "mtu_too_large");
+    assert_eq!(
+        links.ensure(jumbo).await.unwrap_err().code,
+        FaultCode::MtuTooLarge
+    );
 
     // A restarted daemon keeps the bridge until its last network is removed.
     let links = driver();

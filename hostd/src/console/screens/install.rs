@@ -1,5 +1,6 @@
 //! Pick a disk, confirm, watch.
 
+use api::FaultCode;
 use api::hosts::DiskInfo;
 use api::install::InstallPhase;
 use api::units::Millis;
@@ -12,7 +13,6 @@ use ratatui::widgets::{Block, Gauge, Paragraph, Row, Table, TableState, Wrap};
 use super::{labelled, reversed, size};
 use crate::console::state::State;
 use crate::host::firmware_raid;
-use crate::host::system::NO_VIRTUALIZATION;
 use crate::host::time::utc;
 
 /// What the kernel leaves of 2 GiB.
@@ -27,7 +27,7 @@ fn draw_checks(state: &State, frame: &mut Frame<'_>, area: Rect) -> Rect {
     let kvm = yes(system
         .conditions
         .iter()
-        .all(|it| it.code != NO_VIRTUALIZATION));
+        .all(|it| it.code != FaultCode::NoVirtualization));
     let (uefi, secure, tpm) = (yes(install.uefi), yes(system.secure_boot), yes(system.tpm));
     let (memory, now) = (system.memory_total, utc(Millis::now()).replace('T', " "));
     let address = state.network.address.as_deref().unwrap_or("none");
@@ -201,7 +201,7 @@ mod tests {
         system.mode = api::system::Mode::Install;
         system.memory_total = api::units::Mib(900);
         system.conditions = vec![api::condition::Condition {
-            code: NO_VIRTUALIZATION.into(),
+            code: FaultCode::NoVirtualization,
             cause: "no VT-x".into(),
             since: Millis(0),
             next: "enable it".into(),

@@ -7,7 +7,7 @@ use api::image_transfers::{ImagePull, NfsPath, UploadStatus};
 use api::images::{Image, ImageCreate, ImagePhase};
 use api::projects::ObjectKind;
 use api::units::{Millis, Percent};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
@@ -236,8 +236,8 @@ async fn mark_interrupted(call: &Call, image: ImageId, error: &ApiError) {
         return;
     };
     let code = match error.code {
-        ErrorCode::Exhausted => "no_space",
-        _ => "upload_interrupted",
+        ErrorCode::Exhausted => FaultCode::NoSpace,
+        _ => FaultCode::UploadInterrupted,
     };
     let fault = Fault::new(code, error.message.clone(), error.hint.clone());
     let command = Command::ImageUploadInterrupted { image, fault };

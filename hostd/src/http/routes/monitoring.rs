@@ -2,8 +2,7 @@
 
 use api::ids::HostId;
 use api::syslog::{SyslogFraming, SyslogSettings};
-use api::system::{POWER_ABANDONED, STOPPING_GUESTS};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use hostd_state::Command;
 use uuid::Uuid;
 
@@ -53,7 +52,7 @@ pub(super) async fn host_health_get(call: Call) -> Result<Reply, ApiError> {
     let mut report = monitor(&call)?.health.report();
     // The conditions are samples, but clients wait for these two.
     (report.conditions)
-        .retain(|it| ![STOPPING_GUESTS, POWER_ABANDONED].contains(&it.code.as_str()));
+        .retain(|it| ![FaultCode::StoppingGuests, FaultCode::PowerAbandoned].contains(&it.code));
     report.conditions.extend(call.context.system.power_status());
     Reply::json(&report, None)
 }

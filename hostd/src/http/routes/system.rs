@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use api::endpoints::List;
 use api::system::{Health, LogLine, Mode, NetworkSettings, PowerAction, PowerRequest};
 use api::units::Mib;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
@@ -108,7 +108,7 @@ pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
         });
     }
     if system.witness {
-        (system.conditions).retain(|it| it.code != crate::host::system::NO_VIRTUALIZATION);
+        (system.conditions).retain(|it| it.code != FaultCode::NoVirtualization);
     }
     Reply::json(&system, system.revision)
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use api::FaultCode;
 use futures_util::future::BoxFuture;
 
 use super::*;
@@ -54,7 +55,7 @@ async fn poll(poller: &mut Poller, bmc: &Script, count: u32) -> Vec<String> {
         poller.poll(Some(bmc), &|_| ()).await;
     }
     let conditions = poller.report.conditions.iter();
-    conditions.map(|it| it.code.clone()).collect()
+    conditions.map(|it| it.code.to_string()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +66,11 @@ async fn a_failure_outlasts_a_hung_bmc_and_ends_with_the_repair() {
     assert_eq!(poll(&mut poller, &bmc, 2).await, ["power_supply_failing"]);
     let codes = poll(&mut poller, &bmc, 1).await;
     assert_eq!(codes, ["power_supply_failing", "bmc_unresponsive"]);
-    let severities = Vec::from_iter(codes.iter().filter_map(|it| severity(it)));
+    let severities = Vec::from_iter(
+        codes
+            .iter()
+            .filter_map(|it| severity(&FaultCode::parse(it))),
+    );
     assert_eq!(severities, [Severity::Critical, Severity::Warning]);
     assert_eq!(poller.report.bmc, BmcState::Unresponsive);
     assert!(poll(&mut poller, &script(PRESENT), 1).await.is_empty());

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::vms::{Boot, Firmware, VmPhase};
 use api::volumes::VolumePhase;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use futures_util::future::BoxFuture;
 use hostd_state::{Fault, State};
 use hostd_sys::tasks::{spawn, spawn_blocking};
@@ -25,7 +25,7 @@ use crate::cluster::Cluster;
 use crate::errors::{bad_request, internal, not_found};
 use crate::storage::checkpoints::Stamp;
 use crate::storage::convert::Converter;
-use crate::storage::error::{LOCKED, StorageError};
+use crate::storage::error::StorageError;
 use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, PointInTime};
 use crate::storage::pools::HostVolumes;
 use crate::vms::{Launcher, PointInTimeOrder, VmRequest};
@@ -311,8 +311,8 @@ fn busy(message: impl Into<String>) -> ApiError {
 
 fn not_opened(fault: impl Into<Fault>) -> ApiError {
     let fault = fault.into();
-    let code = match fault.code.as_str() {
-        "volume_in_use" | LOCKED => ErrorCode::InUse,
+    let code = match fault.code {
+        FaultCode::VolumeInUse | FaultCode::VolumeLocked => ErrorCode::InUse,
         _ => ErrorCode::NotReady,
     };
     ApiError::new(code, fault.cause, fault.next)

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{SiteId, VmId};
 use api::sites::ReplicaRole;
 use bytes::Bytes;
@@ -178,7 +179,11 @@ impl Backups {
     }
 
     async fn commit_outage(&self, site: SiteId, cause: &str) -> bool {
-        let fault = fault("unavailable", cause, Reason::SiteUnreachable.hint());
+        let fault = fault(
+            FaultCode::Unavailable,
+            cause,
+            Reason::SiteUnreachable.hint(),
+        );
         let result = self
             .change_site(SiteChange::Unreachable { site, fault })
             .await;

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use api::FaultCode;
 use api::ids::{SiteId, VmId};
 use api::units::Millis;
 use hostd_state::jobs::sites::SiteChange;
@@ -149,7 +150,7 @@ impl Backups {
         let removing = on_thread(move || match fs::remove_dir_all(path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(fault("internal", error.to_string(), "")),
+            Err(error) => Err(fault(FaultCode::Internal, error.to_string(), "")),
         });
         match removing.await {
             Ok(true) => info!(%site, "deleted the repository of an unpaired site"),

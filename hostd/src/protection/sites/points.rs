@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use api::FaultCode;
 use api::ids::{BackupTargetId, SiteId, VmId};
 use api::units::Millis;
 use hostd_backup::{Error, Progress, Repository, SnapshotId};
 use hostd_state::jobs::backups::JobResult;
 use hostd_state::jobs::sites::SiteChange;
-use hostd_state::records::backups::{Contents, DAMAGED, Work};
+use hostd_state::records::backups::{Contents, Work};
 use hostd_state::{Fault, State};
 use hostd_sys::fault;
 use tracing::{info, warn};
@@ -131,7 +132,7 @@ impl Backups {
         let change = SiteChange::Reject {
             vm,
             snapshot: snapshot.to_owned(),
-            fault: fault(DAMAGED, cause, next),
+            fault: fault(FaultCode::ChecksumMismatch, cause, next),
         };
         self.change_site(change).await.map(drop).map_err(refusal)
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use api::ids::{BackupTargetId, SiteId};
 use api::units::{Mib, Millis};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use hostd_backup::{RepositoryServer, ServerLimits};
@@ -262,7 +262,7 @@ impl SiteServer {
     fn partition_bytes(&self) -> Result<u64, Fault> {
         let stats = rustix::fs::statvfs(&self.backups.data).map_err(|error| {
             let cause = format!("could not read the size of the data partition: {error}");
-            fault("internal", cause, "check the host's disk")
+            fault(FaultCode::Internal, cause, "check the host's disk")
         })?;
         Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
     }

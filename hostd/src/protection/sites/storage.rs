@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{BackupTargetId, HostId, SiteId, TaskId};
 use axum::body::{Body, to_bytes};
 use hostd_backup::{Error, Progress, RemoteConfig, Retry, Target};
@@ -34,8 +35,13 @@ impl Backups {
         site: &SiteRecord,
         mut retry: Retry,
     ) -> Result<(Target, Option<Arc<Mount>>), Fault> {
-        let internal =
-            |error: io::Error| fault("internal", error.to_string(), "check the site's settings");
+        let internal = |error: io::Error| {
+            fault(
+                FaultCode::Internal,
+                error.to_string(),
+                "check the site's settings",
+            )
+        };
         retry.opening = retry.opening.min(OPENING_RETRY);
         let subdirectory = subdirectory(site.id);
         let target = match site.storage {
@@ -59,7 +65,7 @@ impl Backups {
                     let cause =
                         format!("the host with the recovery points is unreachable: {error}");
                     fault(
-                        "unavailable",
+                        FaultCode::Unavailable,
                         cause,
                         "check the host that `lqx site show` names",
                     )

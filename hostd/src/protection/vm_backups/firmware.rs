@@ -5,6 +5,7 @@
 
 use std::io::{self, Read};
 
+use api::FaultCode;
 use api::users::Secret;
 use aws_lc_rs::key_wrap::{AES_256, AesKek, KeyWrapPadded};
 use base64::Engine;
@@ -16,7 +17,7 @@ use hostd_state::records::backups::PackedFirmware;
 use hostd_sys::fault;
 
 use super::manifest::SMALL_FILE_LEN_MAX;
-use crate::storage::keyring::{ClusterKey, KEY_UNAVAILABLE, Keyring};
+use crate::storage::keyring::{ClusterKey, Keyring};
 use crate::storage::point_in_time::FirmwareState;
 
 /// The integrity check and the longest padding of RFC 5649.
@@ -43,7 +44,7 @@ pub(super) fn unpack(packed: &PackedFirmware, keyring: &Keyring) -> Result<Firmw
         let bytes = text.map(|it| decode(it, key.as_ref())).transpose();
         bytes.map_err(|error| {
             let cause = format!("could not decode the firmware state: {error}");
-            fault("internal", cause, "report this as a bug")
+            fault(FaultCode::Internal, cause, "report this as a bug")
         })
     };
     Ok(FirmwareState {
@@ -58,7 +59,7 @@ pub(super) fn cluster_key(keyring: &Keyring, id: &str) -> Result<ClusterKey, Fau
 
 pub(super) fn no_key(cause: &str) -> Fault {
     let next = "check the key server or import the key file, then repeat the request";
-    fault(KEY_UNAVAILABLE, cause, next)
+    fault(FaultCode::KeyUnavailable, cause, next)
 }
 
 fn encode(bytes: &[u8], key: Option<&ClusterKey>) -> io::Result<Secret> {
@@ -106,7 +107,7 @@ mod tests {
             decode(packed.tpm_state.as_ref().unwrap(), None).ok(),
             files.tpm_state
         );
-        assert!(unpack(&packed, &keyring).is_err_and(|it| it.code == KEY_UNAVAILABLE));
+        assert!(unpack(&packed, &keyring).is_err_and(|it| it.code == FaultCode::KeyUnavailable));
 
         keyring.insert(key);
         let unpacked = unpack(&packed, &keyring).unwrap();

@@ -30,11 +30,10 @@ use std::time::Duration;
 
 use api::ids::{HostId, TaskId};
 use api::units::{Millis, Percent};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, FaultCode};
 use hostd_backup::{Progress, Wait};
 use hostd_state::jobs::backups::{BackupChange, JobReport, JobResult};
 use hostd_state::records::backups::{Job, Work};
-use hostd_state::records::refused::code_name;
 use hostd_state::{Command, Fault, Meta};
 use hostd_sys::background;
 use hostd_sys::fault;
@@ -129,7 +128,7 @@ impl Backups {
         let result = match self.committed_restore(task) {
             Some(plan) => self.write_firmware(&plan).await,
             None => Err(fault(
-                "unavailable",
+                FaultCode::Unavailable,
                 "the task was interrupted because the host's daemon restarted",
                 "repeat the request; existing backups are not affected",
             )),
@@ -184,10 +183,12 @@ impl Backups {
                     quiesce: *quiesce,
                 };
                 match self.back_up(request, &session).await {
-                    Err(full) if full.code == "exhausted" && site.is_some() => Err(Fault {
-                        next: "free space, or raise the quota at the receiving site".to_owned(),
-                        ..full
-                    }),
+                    Err(full) if full.code == FaultCode::Exhausted && site.is_some() => {
+                        Err(Fault {
+                            next: "free space, or raise the quota at the receiving site".to_owned(),
+                            ..full
+                        })
+                    }
                     result => result,
                 }
             }
@@ -267,30 +268,33 @@ async fn propose(cluster: &Cluster, change: BackupChange) -> Result<(), ProposeE
 fn wait_fault(wait: Wait) -> Fault {
     match wait {
         Wait::Lock(holder) => fault(
-            "repository_locked",
+            FaultCode::RepositoryLocked,
             format!("the backup repository is locked by {holder}"),
             "the task continues when the lock is released; the lock of a lost host ends when that \
              host has rebooted, or after 30 minutes",
         ),
         Wait::Server(cause) => fault(
-            "target_unreachable",
+            FaultCode::TargetUnreachable,
             format!("requests to the backup target fail: {cause:.400}"),
             "check the backup server and the network; the host keeps trying",
         ),
-        other => fault("deferred", format!("{other:?}"), "the host keeps trying"),
+        other => fault(
+            FaultCode::Deferred,
+            format!("{other:?}"),
+            "the host keeps trying",
+        ),
     }
 }
 
 pub(super) fn refusal(error: impl Into<ApiError>) -> Fault {
     let error = error.into();
-    fault(&code_name(error.code), error.message, &error.hint)
+    fault(error.code.into(), error.message, &error.hint)
 }
 
 /// The fault of a job whose objects were removed while it ran.
 pub(super) fn superseded() -> Fault {
-    let code = code_name(ErrorCode::WrongPhase);
     fault(
-        &code,
+        FaultCode::WrongPhase,
         "the VM or backup changed during the task",
         "repeat the request",
     )

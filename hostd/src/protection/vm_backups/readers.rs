@@ -23,7 +23,6 @@ use api::{ApiError, ErrorCode};
 use hostd_backup::Progress;
 use hostd_state::Fault;
 use hostd_state::jobs::backups::BackupChange;
-use hostd_state::records::refused::code_named;
 use hostd_sys::tasks::spawn_blocking;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
@@ -80,7 +79,7 @@ impl From<ReaderError> for ApiError {
         match error {
             ReaderError::Admission(error) => error.into(),
             ReaderError::Repository(_, fault) => {
-                let code = code_named(&fault.code).unwrap_or(ErrorCode::Unavailable);
+                let code = fault.code.error_code().unwrap_or(ErrorCode::Unavailable);
                 Self::new(code, message, fault.next)
             }
             ReaderError::Vm(_) => {

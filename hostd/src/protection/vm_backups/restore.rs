@@ -3,6 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{TaskId, VolumeId};
 use api::vms::BootSpec;
 use hostd_backup::{Error, Progress, SnapshotReader};
@@ -152,7 +153,9 @@ impl Backups {
         loop {
             let writing = (self.volumes).write_firmware(plan.vm, packed.secure_boot, state.clone());
             match writing.await {
-                Err(fault) if passes(&fault) || fault.code == "volume_in_use" => sleep(RETRY).await,
+                Err(fault) if passes(&fault) || fault.code == FaultCode::VolumeInUse => {
+                    sleep(RETRY).await
+                }
                 written => return written.map(|()| JobResult::Done),
             }
         }

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fs, future, thread};
 
+use api::FaultCode;
 use api::backup_targets::{BackupLocation, S3Location};
 use api::ids::TaskId;
 use api::users::Secret;
@@ -16,7 +17,7 @@ use hostd_backup::{
     AddressCheck, Error, Progress, Repository, RepositoryKey, Retry, S3Config, Target,
 };
 use hostd_state::Fault;
-use hostd_state::records::backups::{Access, DAMAGED, Job, Work};
+use hostd_state::records::backups::{Access, Job, Work};
 use hostd_sys::fault;
 use hostd_sys::timers;
 use tokio::sync::oneshot;
@@ -206,11 +207,11 @@ impl Backups {
         let mounting = on_thread(move || {
             fs::create_dir_all(&mount.path).map_err(|error| {
                 let cause = format!("could not create a mount point: {error}");
-                fault("internal", cause, "check the host's disk")
+                fault(FaultCode::Internal, cause, "check the host's disk")
             })?;
             match (mount.mounts).mount_backup_target(host, &server, &export, &mount.path) {
                 Ok(()) => Ok(Arc::new(mount)),
-                Err(error) => Err(fault("unavailable", chain(&error), CHECK_TARGET)),
+                Err(error) => Err(fault(FaultCode::Unavailable, chain(&error), CHECK_TARGET)),
             }
         });
         (timeout(PROBE_TIMEOUT, mounting).await).map_err(|_| not_responding())?
@@ -219,7 +220,7 @@ impl Backups {
     fn s3_config(&self, s3: S3Location, retry: Retry) -> Result<S3Config, Fault> {
         let connector = tls::connector(s3.ca_certificate.as_deref()).map_err(|_| {
             let cause = "`ca_certificate` contains no valid PEM certificate";
-            fault("invalid", cause, "check the target's settings")
+            fault(FaultCode::Invalid, cause, "check the target's settings")
         })?;
         Ok(S3Config {
             region: (s3.region).unwrap_or_else(|| S3Config::default_region(&s3.endpoint)),
@@ -341,7 +342,7 @@ async fn until_unresponsive(path: &Path) {
 pub(in crate::protection) async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
-    let failed = |cause: String| fault("internal", cause, "check the host's log");
+    let failed = |cause: String| fault(FaultCode::Internal, cause, "check the host's log");
     let (sender, receiver) = oneshot::channel();
     // With a box, all callers share one instance of the code that starts a thread.
     let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(sender.send(work())));
@@ -355,47 +356,52 @@ pub(in crate::protection) async fn on_thread<T: Send + 'static>(
 fn not_responding() -> Fault {
     let seconds = PROBE_TIMEOUT.as_secs();
     let cause = format!("the backup target's NFS server has not responded for {seconds} s");
-    fault("unavailable", cause, CHECK_TARGET)
+    fault(FaultCode::Unavailable, cause, CHECK_TARGET)
 }
 
 fn repository_fault(error: Error) -> Fault {
     let (code, next) = match &error {
-        Error::Invalid(_) | Error::Exists | Error::Unsupported(_) => {
-            ("invalid", "check the request and the target's settings")
-        }
-        Error::WrongPassphrase => ("invalid", "enter the repository's passphrase"),
+        Error::Invalid(_) | Error::Exists | Error::Unsupported(_) => (
+            FaultCode::Invalid,
+            "check the request and the target's settings",
+        ),
+        Error::WrongPassphrase => (FaultCode::Invalid, "enter the repository's passphrase"),
         Error::NoRepository => (
-            "unavailable",
+            FaultCode::Unavailable,
             "check that the server still provides the repository at this location",
         ),
         Error::Full => (
-            "exhausted",
+            FaultCode::Exhausted,
             "add space, or delete backups and prune the target",
         ),
-        Error::Unreachable(_) => ("unavailable", CHECK_TARGET),
+        Error::Unreachable(_) => (FaultCode::Unavailable, CHECK_TARGET),
         Error::Tls(_) => (
-            "unavailable",
+            FaultCode::Unavailable,
             "check the target's URL and its CA certificate (`--ca-file`)",
         ),
         Error::Denied(_) => (
-            "unavailable",
+            FaultCode::Unavailable,
             "check the target's credentials, and the permissions on the server",
         ),
         Error::NoSnapshot(_) => (
-            DAMAGED,
+            FaultCode::ChecksumMismatch,
             "rescan the target; `restic tag` gives a snapshot another ID",
         ),
         Error::Damaged(_) | Error::NoFile(_) => (
-            DAMAGED,
+            FaultCode::ChecksumMismatch,
             "back up the VM again, and verify the other backups on this target",
         ),
-        Error::Locked(_) | Error::LockLost => ("in_use", "repeat the request later"),
-        Error::Cancelled => ("wrong_phase", "no action is needed"),
-        Error::Source { .. } => ("wrong_phase", "repeat the backup"),
-        Error::Destination(error) if error.kind() == std::io::ErrorKind::StorageFull => {
-            ("exhausted", "free space, or restore to another pool")
-        }
-        Error::Destination(_) => ("internal", "check the pool, then repeat the restore"),
+        Error::Locked(_) | Error::LockLost => (FaultCode::InUse, "repeat the request later"),
+        Error::Cancelled => (FaultCode::WrongPhase, "no action is needed"),
+        Error::Source { .. } => (FaultCode::WrongPhase, "repeat the backup"),
+        Error::Destination(error) if error.kind() == std::io::ErrorKind::StorageFull => (
+            FaultCode::Exhausted,
+            "free space, or restore to another pool",
+        ),
+        Error::Destination(_) => (
+            FaultCode::Internal,
+            "check the pool, then repeat the restore",
+        ),
     };
     fault(code, error.to_string(), next)
 }

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{BackupId, TaskId};
 use futures_util::future::BoxFuture;
 use hostd_backup::{BlockReader, Error, Progress};
 use hostd_state::Fault;
-use hostd_state::records::backups::DAMAGED;
 use hostd_state::records::volumes::on_demand;
 use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use hostd_sys::fault;
@@ -149,8 +149,8 @@ impl Sources for BackupSources {
 
 /// The hints of a job's faults speak of repeating a request, which a copy does by itself.
 fn with_copy_hint(fault: Fault) -> Fault {
-    let next = match fault.code.as_str() {
-        DAMAGED => {
+    let next = match fault.code {
+        FaultCode::ChecksumMismatch => {
             "rescan the target, or restore another backup; the copy continues with other chunks"
         }
         _ => "check the backup target; the copy continues automatically",
@@ -167,7 +167,7 @@ fn retried(fault: Fault) -> SourceError {
 
 /// A damaged chunk concerns only the reads that need it.
 fn read_failed(fault: Fault) -> SourceError {
-    if fault.code != DAMAGED {
+    if fault.code != FaultCode::ChecksumMismatch {
         return retried(fault);
     }
     let next = "back up the original VM again, or restore another backup; \
@@ -179,7 +179,11 @@ fn read_failed(fault: Fault) -> SourceError {
 }
 
 fn closed() -> SourceError {
-    retried(fault("unavailable", "the backup has been closed", ""))
+    retried(fault(
+        FaultCode::Unavailable,
+        "the backup has been closed",
+        "",
+    ))
 }
 
 impl Backups {
@@ -189,7 +193,8 @@ impl Backups {
         progress: Arc<Progress>,
     ) -> Result<(Session, CancelOnDrop), Fault> {
         let job = (self.cluster).read(|it| it.reading_job(backup, TaskId::mint(), self.host));
-        let job = job.ok_or_else(|| fault("not_found", "the backup is not in the catalog", ""))?;
+        let job =
+            job.ok_or_else(|| fault(FaultCode::NotFound, "the backup is not in the catalog", ""))?;
         let cancel = CancelOnDrop(progress);
         let session = self.open_session(&job, cancel.0.clone()).await?;
         Ok((session, cancel))

@@ -9,6 +9,7 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use api::FaultCode;
 use api::appliances::vmware::{FolderError, References, check_folder};
 use api::image_transfers::NfsPath;
 use api::images::{ImageFormat, ImageKind};
@@ -52,14 +53,14 @@ impl From<CopyError> for Fault {
     fn from(error: CopyError) -> Self {
         let (code, next) = match &error {
             CopyError::Read { .. } | CopyError::Folder(FolderError::Read(_)) => (
-                "unavailable",
+                FaultCode::Unavailable,
                 "check the path, the server, and that the export lets this host read the file",
             ),
             CopyError::Changed(_) | CopyError::Folder(FolderError::Locked(_)) => {
-                ("in_use", "shut the source VM down, then try again")
+                (FaultCode::InUse, "shut the source VM down, then try again")
             }
             CopyError::Outside(_) | CopyError::TooMany | CopyError::Folder(_) => (
-                "invalid",
+                FaultCode::Invalid,
                 "specify the .vmx file of a VM whose disks are all in its folder",
             ),
         };
@@ -82,7 +83,13 @@ impl ImageTransfers {
         (path, digests): (NfsPath, Digests),
         progress: &watch::Sender<Percent>,
     ) -> Result<PartialImage, Fault> {
-        let crashed = || fault("internal", "the copy ended unexpectedly", "try again");
+        let crashed = || {
+            fault(
+                FaultCode::Internal,
+                "the copy ended unexpectedly",
+                "try again",
+            )
+        };
         let follow = image.kind == ImageKind::Ova || image.format != ImageFormat::Raw;
         let (mounts, host) = (self.mounts.clone(), self.host);
         let target = self.data.join(MOUNTS_DIRECTORY).join(image.id.to_string());
@@ -93,7 +100,11 @@ impl ImageTransfers {
                 .and_then(|()| fs::create_dir_all(&target))
                 .map_err(|error| {
                     let cause = format!("could not create a mount point: {error}");
-                    fault("internal", cause, "check the host's data partition")
+                    fault(
+                        FaultCode::Internal,
+                        cause,
+                        "check the host's data partition",
+                    )
                 })?;
             // These options make a read from a lost server fail instead of waiting for ever.
             let mounted = mounts.mount_backup_target(host, &path.server, &path.folder, &target);
@@ -101,7 +112,7 @@ impl ImageTransfers {
                 Ok(()) => open_all(&target, &path.file, follow).map_err(Fault::from),
                 Err(error) => {
                     let next = "check the path, and that it is exported to this host over NFS 4";
-                    Err(fault("unavailable", chain(&error), next))
+                    Err(fault(FaultCode::Unavailable, chain(&error), next))
                 }
             };
             match mounts.unmount(&target) {

@@ -256,24 +256,26 @@ async fn wait_for_pool<T, F: Future<Output = Result<T, Fault>>>(
 
 #[cfg(test)]
 mod tests {
+    use api::FaultCode;
+
     use super::*;
-    use crate::storage::shared::AWAY;
 
     #[tokio::test(start_paused = true)]
     async fn the_destination_waits_only_for_a_brief_outage_of_a_wanted_migration() {
-        let succeeds = async |code: &str, outage: Duration, is_wanted: bool| {
+        let succeeds = async |code: FaultCode, outage: Duration, is_wanted: bool| {
             let end = tokio::time::Instant::now() + outage;
+            let code = &code;
             let open = || async move {
                 match tokio::time::Instant::now() < end {
-                    true => Err(hostd_sys::fault(code, "cause", "hint")),
+                    true => Err(hostd_sys::fault(code.clone(), "cause", "hint")),
                     false => Ok(()),
                 }
             };
             wait_for_pool(open, || is_wanted).await.is_ok()
         };
-        assert!(succeeds(AWAY, POOL_PATIENCE / 2, true).await);
-        assert!(!succeeds(AWAY, POOL_PATIENCE * 2, true).await);
-        assert!(!succeeds(AWAY, POOL_PATIENCE / 2, false).await);
-        assert!(!succeeds("storage_error", POOL_PATIENCE / 2, true).await);
+        assert!(succeeds(FaultCode::PoolAway, POOL_PATIENCE / 2, true).await);
+        assert!(!succeeds(FaultCode::PoolAway, POOL_PATIENCE * 2, true).await);
+        assert!(!succeeds(FaultCode::PoolAway, POOL_PATIENCE / 2, false).await);
+        assert!(!succeeds(FaultCode::StorageError, POOL_PATIENCE / 2, true).await);
     }
 }

@@ -7,6 +7,7 @@
 //! They are reopened as for a start, from where the state has them, and only while no report that
 //! commits the copy can still be applied.
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use api::vms::Boot;
 use hostd_state::records::encryption::KeyOwner;
@@ -71,7 +72,7 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
         while self.is_valid(id, moving) {
             let closed = self.backends.launcher.request(vm, VmRequest::CloseFirmware);
             match closed.await.map(drop) {
-                Err(fault) if fault.code == "vm_silent" => sleep(RETRY).await,
+                Err(fault) if fault.code == FaultCode::VmSilent => sleep(RETRY).await,
                 closed => return closed,
             }
         }

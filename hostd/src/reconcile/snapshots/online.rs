@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use api::units::Percent;
 use hostd_state::{Fault, State};
@@ -79,7 +80,7 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
             merge.map(|merge| merges.push(merge)).is_none()
         });
         match self.advance(&merges, &unopened).await {
-            Err(fault) if !waits(&fault) && fault.code != "vmm_outdated" => {
+            Err(fault) if !waits(&fault) && fault.code != FaultCode::VmmOutdated => {
                 match self.abort(work.vm, &merges).await {
                     Ok(true) => Err(fault),
                     Ok(false) | Err(_) => Ok(Done::NotYet(fault.cause)),
@@ -106,7 +107,11 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                 MergeState::Copying { percent } => copying.push(percent.min(99)),
                 MergeState::Failed(cause) => {
                     let next = "fix the cause, then delete the snapshot again; no data is lost";
-                    return Err(fault(failure_code(&cause, "merge_failed"), cause, next));
+                    return Err(fault(
+                        failure_code(&cause, FaultCode::MergeFailed),
+                        cause,
+                        next,
+                    ));
                 }
                 MergeState::Idle { .. } | MergeState::Ready | MergeState::Committing => {}
             }

@@ -3,6 +3,7 @@
 //! Most waits follow from the state, and are derived when somebody asks. A task stores only those
 //! that its host reports, and those whose beginning nothing else records.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, ImageId, ImportPlanId, NetworkId, PoolId, VmId, VolumeId};
 use api::tasks::{Task, TaskKind, TaskPhase};
@@ -46,7 +47,7 @@ impl State {
             VmPhase::Starting => (self.vm_condition(vm))
                 .or_else(|| conflict(self.ready_for(Operation::Launch, vm), began)),
             VmPhase::Stopping if vm.stop != Some(StopMode::Kill) => Some(waits(
-                "waits_for_guest",
+                FaultCode::WaitsForGuest,
                 "the guest has not shut down yet",
                 match vm.stop {
                     Some(StopMode::Request { .. }) => {
@@ -108,7 +109,12 @@ impl State {
                 let mut open = run.report.vms.iter().filter(|it| !has_result(it));
                 open.find_map(|vm| {
                     let cause = format!("VM `{}`: {}", vm.name, vm.message.as_ref()?);
-                    Some(waits("waits_for_vm", cause, CONTINUES, vm.phase_since))
+                    Some(waits(
+                        FaultCode::WaitsForVm,
+                        cause,
+                        CONTINUES,
+                        vm.phase_since,
+                    ))
                 })
             }
             Work::Import(indexes) => {
@@ -159,7 +165,7 @@ impl State {
             Delay::Reader => "a user is reading files from a backup on the target".to_owned(),
             Delay::Replication => "a recovery point is being transferred".to_owned(),
         };
-        Some(waits("queued", cause, CONTINUES, task.created_at))
+        Some(waits(FaultCode::Queued, cause, CONTINUES, task.created_at))
     }
 
     fn object_wait(&self, task: &Task) -> Option<Condition> {
@@ -169,7 +175,7 @@ impl State {
                 (vm.plugs.iter()).any(|it| it.task == task.id && it.how == PlugHow::Remove);
             let release = is_removal.then(|| {
                 let cause = "the guest has not released the device yet";
-                waits("waits_for_guest", cause, CONTINUES, task.created_at)
+                waits(FaultCode::WaitsForGuest, cause, CONTINUES, task.created_at)
             });
             return (self.vm_wait(vm).or_else(|| self.host_wait(vm.host)))
                 .or_else(|| self.disks_wait(vm))
@@ -203,7 +209,7 @@ impl State {
         let to = volume.moving.as_ref().and_then(|it| it.to);
         let queued = self.is_move_queued(volume.id).then(|| {
             let cause = "another volume of the VM is being moved";
-            waits("queued", cause, CONTINUES, task.created_at)
+            waits(FaultCode::Queued, cause, CONTINUES, task.created_at)
         });
         (self.host_wait(host))
             .or_else(|| self.pool_wait(volume.pool, host))
@@ -234,7 +240,7 @@ impl State {
         let since = host.silent_since?;
         let cause = format!("host `{}` is unreachable", host.name);
         let next = "restore the host, or remove it from the cluster";
-        Some(waits("host_unreachable", cause, next, since))
+        Some(waits(FaultCode::HostUnreachable, cause, next, since))
     }
 }
 
@@ -243,11 +249,11 @@ pub(super) fn of_update(state: &State) -> Option<Fault> {
     let (_, run) = state.running_update()?;
     if run.paused {
         let next = "resume or cancel the update";
-        return Some(Fault::new("paused", "the update is paused", next));
+        return Some(Fault::new(FaultCode::Paused, "the update is paused", next));
     }
     let host = run.current()?;
     let cause = format!("host `{}`: {}", host.name, host.note.as_ref()?);
-    Some(Fault::new("waits_for_host", cause, CONTINUES))
+    Some(Fault::new(FaultCode::WaitsForHost, cause, CONTINUES))
 }
 
 fn stored(task: &Task) -> Option<Condition> {
@@ -255,9 +261,13 @@ fn stored(task: &Task) -> Option<Condition> {
 }
 
 fn conflict(verdict: Result<(), Refused>, since: Millis) -> Option<Condition> {
-    Some(verdict.err()?.condition("waits_for_operation", since))
+    Some(
+        verdict
+            .err()?
+            .condition(FaultCode::WaitsForOperation, since),
+    )
 }
 
-fn waits(code: &str, cause: impl Into<String>, next: &str, since: Millis) -> Condition {
+fn waits(code: FaultCode, cause: impl Into<String>, next: &str, since: Millis) -> Condition {
     Fault::new(code, cause, next).condition(since)
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::appliances::Appliance;
 use api::condition::Condition;
 use api::ids::{HostId, ImageId, TaskId};
@@ -17,7 +18,7 @@ use crate::records::volumes::ImagePart;
 use crate::records::{HostRecord, Refused, State, VmRecord, usage};
 
 /// The codes of what is wrong with a host's own disk, not with the way there.
-pub(crate) const DISK_FAULTS: [&str; 2] = ["no_space", "storage_error"];
+pub(crate) const DISK_FAULTS: [FaultCode; 2] = [FaultCode::NoSpace, FaultCode::StorageError];
 
 /// An image on a host that it was not uploaded to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::fmt;
 
 use api::condition::Condition;
 use api::units::Millis;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use serde::{Deserialize, Serialize};
 
 use crate::records::{Fault, Problem, Reason, State};
@@ -117,9 +117,9 @@ impl Refused {
     }
 
     /// The refusal as a condition with a code of its own.
-    pub(crate) fn condition(self, code: &str, since: Millis) -> Condition {
+    pub(crate) fn condition(self, code: FaultCode, since: Millis) -> Condition {
         Condition {
-            code: code.to_owned(),
+            code,
             ..Fault::from(self).condition(since)
         }
     }
@@ -150,13 +150,5 @@ impl From<Refused> for ApiError {
 
 /// The code as it stands on the wire and in the audit ring.
 pub fn code_name(code: ErrorCode) -> String {
-    match serde_json::to_value(code) {
-        Ok(serde_json::Value::String(name)) => name,
-        _ => "internal".to_owned(),
-    }
-}
-
-/// The code of that name, if there is one.
-pub fn code_named(name: &str) -> Option<ErrorCode> {
-    serde_json::from_value(serde_json::Value::String(name.to_owned())).ok()
+    FaultCode::from(code).to_string()
 }

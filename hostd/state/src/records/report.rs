@@ -1,10 +1,11 @@
 //! The observations and faults that hosts report in commands.
 
+use api::FaultCode;
 use api::units::{Millis, Percent};
 use api::vms::VmExit;
 use serde::{Deserialize, Serialize};
 
-use crate::records::refused::{Refused, code_name};
+use crate::records::refused::Refused;
 use crate::records::vms::NicDrops;
 use crate::records::vms::machine::ObservedDevice;
 
@@ -13,7 +14,8 @@ use crate::records::vms::machine::ObservedDevice;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub struct Fault {
     /// Stable, `snake_case`.
-    pub code: String,
+    #[cfg_attr(test, schema(value_type = String))]
+    pub code: FaultCode,
     /// A sentence: what happened.
     pub cause: String,
     /// A sentence: what happens next, or what to do.
@@ -28,16 +30,16 @@ impl From<Refused> for Fault {
     fn from(refused: Refused) -> Self {
         Self {
             reason: refused.reason,
-            ..Self::new(code_name(refused.code), refused.message, refused.hint)
+            ..Self::new(refused.code.into(), refused.message, refused.hint)
         }
     }
 }
 
 impl Fault {
     /// A fault whose reason no code inspects.
-    pub fn new(code: impl Into<String>, cause: impl Into<String>, next: impl Into<String>) -> Self {
+    pub fn new(code: FaultCode, cause: impl Into<String>, next: impl Into<String>) -> Self {
         Self {
-            code: code.into(),
+            code,
             cause: cause.into(),
             next: next.into(),
             reason: None,

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::VolumeId;
 use api::units::Millis;
@@ -132,7 +133,7 @@ pub(crate) fn evacuation_condition(
     let target = &state.backup_target(job.target)?.name;
     let fault = Fault {
         // With any other code, clients take the VM for unmovable and stop waiting.
-        code: "leaving_host".to_owned(),
+        code: FaultCode::LeavingHost,
         cause: format!("the evacuation is waiting for the VM's backup to target `{target}`"),
         next: format!(
             "wait up to {WAIT_MINUTES} minutes from the start of maintenance mode, \

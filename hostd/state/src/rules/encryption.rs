@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, PoolId, ProjectId, VolumeId};
 use api::volumes::VolumePhase;
@@ -48,7 +49,7 @@ impl State {
         let waits =
             volume.phase == VolumePhase::Creating && !self.encryption.holds(volume.host, id)?;
         waits.then(|| Condition {
-            code: "key_unavailable".to_owned(),
+            code: FaultCode::KeyUnavailable,
             cause: format!("the volume's host does not have cluster key {id}"),
             since: volume.created_at,
             next: MISSING_KEY_HINT.to_owned(),
@@ -121,7 +122,7 @@ impl State {
             })
             .find(|id| held.is_none_or(|it| it.keys.iter().all(|key| key.as_str() != *id)))?;
         Some(Condition {
-            code: "key_unavailable".to_owned(),
+            code: FaultCode::KeyUnavailable,
             cause: format!("the move waits until its host has cluster key {missing}"),
             since: self.task(moving.task)?.created_at,
             next: "check the key server, import the exported cluster keys, or cancel the move"

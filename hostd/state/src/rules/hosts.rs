@@ -3,6 +3,7 @@
 //! A join token makes a host a witness. It stays in the `missing` list of every pool and network,
 //! so nothing is ever ready on it, but its absence does not count.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::hosts::{self as shown, StayingVm};
 use api::ids::HostId;
@@ -78,16 +79,16 @@ pub(crate) fn suspension_condition(state: &State, host: &HostRecord) -> Option<C
     let minutes = (last.seconds + last.seconds / 10).div_ceil(60);
     let (code, status) = match host.silent_since {
         Some(_) => (
-            "host_silent",
+            FaultCode::HostSilent,
             "is unreachable after a network change or live update",
         ),
         None => (
-            "failover_suspended",
+            FaultCode::FailoverSuspended,
             "has had a network change or live update",
         ),
     };
     Some(Condition {
-        code: code.to_owned(),
+        code,
         cause: format!(
             "host `{}` {status}, and its failover is suspended",
             host.name
@@ -161,7 +162,7 @@ pub(crate) fn is_steady(host: &HostRecord) -> Result<(), Refused> {
 pub(crate) fn flapping_condition(host: &HostRecord) -> Option<Condition> {
     let last = host.lost_at.last().filter(|_| host.is_unsteady())?;
     let fault = Fault::new(
-        "host_unsteady",
+        FaultCode::HostUnsteady,
         format!(
             "host `{}` became unreachable {LOSSES_MAX} times within an hour",
             host.name

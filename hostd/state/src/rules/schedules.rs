@@ -1,5 +1,6 @@
 //! The rights of a schedule's owner, the VMs that a schedule acts on, and the API's view.
 
+use api::FaultCode;
 use api::access::Action;
 use api::condition::Condition;
 use api::ids::UserId;
@@ -25,7 +26,7 @@ pub(crate) fn required(action: ScheduleAction) -> Action {
 }
 
 pub(crate) fn missed(cause: String, next: &str, since: Millis) -> Condition {
-    Fault::new("schedule_missed", cause, next).condition(since)
+    Fault::new(FaultCode::ScheduleMissed, cause, next).condition(since)
 }
 
 impl Owner {
@@ -121,7 +122,7 @@ impl State {
                 true => format!("it has stopped, because its owner lacks `{action}`"),
                 false => format!("it skips the VMs on which its owner lacks `{action}`"),
             };
-            Some(Fault::new("schedule_forbidden", cause, next).condition(since))
+            Some(Fault::new(FaultCode::ScheduleForbidden, cause, next).condition(since))
         } else if view.selected_vms.is_empty() {
             let next = "change the selection, or pause the schedule";
             Some(missed("it selects no VMs".to_owned(), next, since))

@@ -1,5 +1,6 @@
 //! What replication and recovery runs allow a source or standby VM to do.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{SiteId, VmId, VolumeId};
 use api::names::Ref;
@@ -74,7 +75,7 @@ pub(crate) fn start_condition(state: &State, vm: &VmRecord) -> Option<Condition>
     let replica = state.replica(vm.id)?;
     if replica.role == ReplicaRole::FailedOver {
         let refused = state.permits(Operation::Run, vm).err()?;
-        return Some(refused.condition("failed_over", replica.role_since));
+        return Some(refused.condition(FaultCode::FailedOver, replica.role_since));
     }
     let site = state.site(replica.site)?;
     let is_held = replica.sending.held_since.is_some() && vm.phase == VmPhase::Starting;
@@ -82,7 +83,8 @@ pub(crate) fn start_condition(state: &State, vm: &VmRecord) -> Option<Condition>
         let name = site.name.as_str();
         let cause = format!("site `{name}` may have taken over the VM during an outage");
         let since = site.contact_at.unwrap_or(replica.role_since);
-        (Reason::AwaitsSite.refusal_with(state, cause, &[name])).condition("awaits_site", since)
+        (Reason::AwaitsSite.refusal_with(state, cause, &[name]))
+            .condition(FaultCode::AwaitsSite, since)
     })
 }
 
@@ -90,7 +92,7 @@ pub(crate) fn start_condition(state: &State, vm: &VmRecord) -> Option<Condition>
 pub(crate) fn limit_condition(state: &State, vm: &VmRecord) -> Option<Condition> {
     let site = due_site(state, vm)?;
     is_full(state, site.id).then(|| Condition {
-        code: "not_replicated".to_owned(),
+        code: FaultCode::NotReplicated,
         cause: format!(
             "site `{}` has reached the limit of {SITE_VMS_MAX} VMs",
             site.name

@@ -5,6 +5,7 @@
 //! can thus be stale, so a volume that is recovered with one keeps its data, and a user can accept
 //! it.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::import_plans::ImportPhase;
 use api::pools::PoolFeature;
@@ -14,17 +15,16 @@ use crate::records::{Fault, Feature, Refused, State, VmRecord, VolumeRecord};
 use crate::rules::conflicts::{Activity, Operation};
 use crate::rules::encryption::{self, KeyChange};
 
-pub(crate) const CODE: &str = "volume_incomplete";
-pub(crate) const MOVED: &str = "volume_moved";
-/// The fault code of a LUN whose contents do not confirm what the state records.
-pub const UNCONFIRMED: &str = "volume_unconfirmed";
-
 impl VolumeRecord {
     /// Whether the volume has failed in a way that a user can accept.
     pub fn is_held(&self) -> bool {
-        [CODE, MOVED, UNCONFIRMED]
-            .iter()
-            .any(|it| self.has_failed_with(it))
+        [
+            FaultCode::VolumeIncomplete,
+            FaultCode::VolumeMoved,
+            FaultCode::VolumeUnconfirmed,
+        ]
+        .into_iter()
+        .any(|it| self.has_failed_with(it))
     }
 
     /// The hint for a request that a failed volume refuses. A held volume's data is intact.
@@ -35,7 +35,7 @@ impl VolumeRecord {
         }
     }
 
-    pub(crate) fn has_failed_with(&self, code: &str) -> bool {
+    pub(crate) fn has_failed_with(&self, code: FaultCode) -> bool {
         let condition = self.condition.as_ref();
         self.phase == VolumePhase::Failed && condition.is_some_and(|it| it.code == code)
     }
@@ -66,7 +66,7 @@ impl VolumeRecord {
     pub fn named_incomplete(&self) -> Option<Fault> {
         (self.name.as_str() == name(self.id)).then(|| {
             Fault::new(
-                CODE,
+                FaultCode::VolumeIncomplete,
                 format!(
                     "volume `{}` was recovered from an unfinished copy",
                     self.name
@@ -170,7 +170,7 @@ impl State {
 /// Why a volume that was recovered with the mark has failed.
 pub(crate) fn fault() -> Fault {
     Fault::new(
-        CODE,
+        FaultCode::VolumeIncomplete,
         "the pool records an unfinished import, restore or move of this volume",
         "delete the volume and copy it again, or use it as it is with `lqx volume accept`; \
                missing blocks read as zeroes",

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::backups::BACKUPS_MAX;
 use api::ids::{BackupId, NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
 
 use crate::records::access::ObjectId;
-use crate::records::backups::{BackupRecord, Contents, DAMAGED, Remembered};
+use crate::records::backups::{BackupRecord, Contents, Remembered};
 use crate::records::volumes::on_demand::{OnDemand, Origin};
 use crate::records::{Feature, Gather, State, VmRecord};
 use crate::transitions::{Step, clock, networks};
@@ -138,7 +139,10 @@ pub(crate) fn trim(state: &mut State) {
 /// Marks the backup of a copy that has found damage.
 pub(crate) fn note_damage(step: &mut Step<'_>, copy: &OnDemand) {
     if let Origin::Backup { backup, .. } = copy.origin
-        && let Some(problem) = copy.problem.as_ref().filter(|it| it.code == DAMAGED)
+        && let Some(problem) = copy
+            .problem
+            .as_ref()
+            .filter(|it| it.code == FaultCode::ChecksumMismatch)
         && step.state.backup(backup).is_some_and(|it| it.is_intact())
     {
         change(step, backup, |it| it.condition = Some(problem.clone()));

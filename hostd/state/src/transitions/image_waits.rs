@@ -1,5 +1,6 @@
 //! Lets a VM's start wait while its images are copied to its host.
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId};
 use api::images::ImagePhase;
 use api::tasks::TaskKind;
@@ -26,7 +27,7 @@ impl State {
         }
         (!vm.tasks.is_empty()).then(|| {
             Fault::new(
-                "waits_for_image",
+                FaultCode::WaitsForImage,
                 cause,
                 "the VM starts when the copy is complete",
             )
@@ -59,7 +60,7 @@ pub(crate) fn reported(step: &mut Step<'_>, image: &ImageRecord, host: HostId, r
     for (mut vm, task) in starts.collect::<Vec<_>>() {
         match report {
             Report::Progress(percent) => step.task_progress(task, *percent),
-            Report::Failed(fault) if DISK_FAULTS.contains(&fault.code.as_str()) => {
+            Report::Failed(fault) if DISK_FAULTS.contains(&fault.code) => {
                 let fault = Fault {
                     cause: format!(
                         "image `{}` could not be copied to the VM's host: {}",

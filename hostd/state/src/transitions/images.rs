@@ -23,7 +23,7 @@ use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::VmPhase;
 use api::volumes::{SIZE_MAX, VolumePhase};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 
 use crate::records::images::{DISK_FAULTS, ImageCopy};
 use crate::records::space::Storage;
@@ -42,7 +42,7 @@ impl ImageCopy {
     fn counts(&self) -> bool {
         match self {
             Self::Wanted | Self::Ready => true,
-            Self::Failed(why) => !DISK_FAULTS.contains(&why.code.as_str()),
+            Self::Failed(why) => !DISK_FAULTS.contains(&why.code),
         }
     }
 }
@@ -382,7 +382,7 @@ pub(crate) fn host_left(step: &mut Step<'_>, left: HostId) {
 
 fn lost(since: Millis) -> Condition {
     Condition {
-        code: "image_lost".to_owned(),
+        code: FaultCode::ImageLost,
         cause: "the only host that stored the image was removed".to_owned(),
         since,
         next: "upload the image again under another name".to_owned(),

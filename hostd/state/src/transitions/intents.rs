@@ -17,9 +17,6 @@ use crate::records::{Outcome, Refused, State, VmRecord, VolumeRecord};
 use crate::transitions::Step;
 use crate::transitions::vms::snapshots::automatic;
 
-/// The fault code of a volume whose pool does not match the state.
-pub const VOLUME_CHANGED: &str = "volume_changed";
-
 impl State {
     /// Whether `host` may remove this data now.
     pub fn may_remove(&self, host: HostId, data: Obsolete) -> bool {

@@ -7,6 +7,7 @@
 //!
 //! Only a ready tier counts for admission. It stays ready while its host reboots.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolDiskId};
 use api::memory_tier::{MemoryTierPhase, MemoryTierSet};
 use api::units::Mib;
@@ -193,7 +194,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
             && let Some(missing) = step.state.tier_shortfall(vm.host)
         {
             let fault = Fault::new(
-                "exhausted",
+                FaultCode::Exhausted,
                 format!("the VM's host lacks {missing} after the loss of its memory tier"),
                 "replace the tier's disk or free up memory, then start the VM",
             );

@@ -4,6 +4,7 @@ mod links;
 mod pending;
 mod protection;
 
+use api::FaultCode;
 use api::ids::{ImageId, NetworkId, ProjectId, TaskId, VolumeId};
 use api::images::ImageKind;
 use api::names::Ref;
@@ -162,7 +163,9 @@ fn finish(world: &mut World, task: TaskId, failing: &[usize]) -> Result<(), Stri
             world.ok(observed(WEB, generation, report));
             continue;
         };
-        let fault = failing.contains(&number).then(|| fault("not_plugged"));
+        let fault = failing
+            .contains(&number)
+            .then(|| fault(FaultCode::NotPlugged));
         let key = match &plug.device {
             PlugDevice::Disk(volume) => Some(format!("disk.{}", volume.0)),
             PlugDevice::Nic(mac) => Some(format!("nic.{}", mac.replace(':', "-"))),

@@ -16,6 +16,7 @@ mod trashed;
 mod undo;
 mod zones;
 
+use api::FaultCode;
 use api::backup_schedules::{BackupRetention, BackupScheduleSpec, BackupTiming};
 use api::backup_targets::{BackupLocation, BackupTargetCreate, BackupTargetUpdate};
 use api::backups::{VmBackupCreate, VmBackupPhase, VmBackupUpdate, VmRestore};
@@ -98,7 +99,7 @@ fn finish_all(world: &mut World) {
     }
 }
 
-fn fail(world: &mut World, code: &str) -> TaskId {
+fn fail(world: &mut World, code: FaultCode) -> TaskId {
     let task = start(world).task;
     world.ok(report(task, JobReport::Failed(fault(code))));
     task
@@ -306,7 +307,7 @@ fn run_schedule(world: &mut World) -> BackupId {
 fn a_target_keeps_only_settings_that_have_opened_its_repository() {
     let mut world = three::world();
     add_target(&mut world);
-    fail(&mut world, "invalid");
+    fail(&mut world, FaultCode::Invalid);
     assert_eq!(world.state.backup_targets().count(), 0);
 
     add_target(&mut world);
@@ -329,7 +330,7 @@ fn a_target_keeps_only_settings_that_have_opened_its_repository() {
         }));
     };
     update(&mut world);
-    fail(&mut world, "invalid");
+    fail(&mut world, FaultCode::Invalid);
     assert_eq!(passphrase(&world), "correct horse");
     update(&mut world);
     assert!(!format!("{:?}", world.state).contains("battery"));
@@ -493,7 +494,7 @@ fn a_failed_restore_leaves_nothing_behind() {
         let (mut world, backup) = backed_up();
         let before = world.vm(WEB).clone();
         begin_restore(&mut world, backup, spec);
-        fail(&mut world, DAMAGED);
+        fail(&mut world, FaultCode::ChecksumMismatch);
         let mut after = world.vm(WEB).clone();
         after.revision = before.revision;
         assert_eq!((after, world.state.vms().count()), (before, 1));
@@ -639,11 +640,11 @@ fn retention_spares_the_last_good_backup_and_manual_and_protected_ones() {
     finish_all(&mut world);
 
     run_schedule(&mut world);
-    fail(&mut world, "exhausted");
+    fail(&mut world, FaultCode::Exhausted);
     let damaged = run_schedule(&mut world);
     let job = start(&mut world);
     succeed(&mut world, &job);
-    fail(&mut world, DAMAGED);
+    fail(&mut world, FaultCode::ChecksumMismatch);
     assert!(world.state.next_backup_job(HOST).is_none());
     assert_eq!(phase(&world, good), Some(VmBackupPhase::Ready));
 
@@ -671,7 +672,7 @@ fn a_backup_whose_deletion_was_interrupted_is_not_ready() {
 
     let task = world.task();
     world.ok(change(BackupChange::Delete { backup, task, host }));
-    fail(&mut world, "unavailable");
+    fail(&mut world, FaultCode::Unavailable);
     assert_eq!(phase(&world, backup), Some(VmBackupPhase::Deleting));
     assert!(!world.state.backup(backup).unwrap().is_intact());
     let task = world.task();
@@ -799,7 +800,7 @@ fn jobs_that_wait_for_a_lock_do_not_keep_a_restore_out() {
     begin_restore(&mut world, backup, as_copy());
     assert!(world.state.next_backup_job(HOST).is_none());
     for task in waiting {
-        let why = Some(fault("repository_locked"));
+        let why = Some(fault(FaultCode::RepositoryLocked));
         world.ok(Command::TaskWaits { task, why });
     }
     assert!(start(&mut world).restore().is_some());
@@ -812,7 +813,7 @@ fn a_restore_that_has_replaced_the_disks_can_be_cancelled_only_while_it_waits() 
     let task = commit(&mut world).task;
     let refused = world.apply(Command::TaskCancel { task }).unwrap_err();
     assert!(refused.message.contains("restored disks"), "{refused}");
-    let why = Some(fault("pool_unavailable"));
+    let why = Some(fault(FaultCode::parse("pool_unavailable")));
     world.ok(Command::TaskWaits { task, why });
     world.ok(Command::TaskCancel { task });
     assert!(world.state.backup_job(task).is_none());
@@ -826,7 +827,7 @@ fn a_vm_is_at_risk_unless_it_has_an_intact_backup_from_the_last_eight_days() {
     };
     let mut world = world();
     queue(&mut world, "web");
-    fail(&mut world, "unreachable");
+    fail(&mut world, FaultCode::Unreachable);
     let none = "the VM has no backup, and no active schedule includes it";
     assert_eq!(risk(&world, 0), none);
     queue(&mut world, "web");

@@ -2,6 +2,7 @@
 
 use crate::common::three::{BETA, GAMMA, NAS};
 use crate::common::*;
+use api::FaultCode;
 use api::ids::*;
 use api::tasks::{TaskKind, TaskPhase};
 use api::units::Mib;
@@ -256,7 +257,7 @@ fn a_copy_that_fails_is_told_by_the_vm_which_can_be_deleted() {
         let clone = world.clone_web(asked("db", None));
         world.ok(clone);
         let task = world.state.volume(COPY).unwrap().task.unwrap();
-        let failed = Report::Failed(fault("no_space"));
+        let failed = Report::Failed(fault(FaultCode::NoSpace));
         match original_is_lost {
             false => world.copied(failed),
             true => drop(world.ok(Command::VolumeObserved {
@@ -412,7 +413,10 @@ fn a_copy_into_a_shared_pool_fails_when_the_host_of_its_source_is_removed() {
         if is_running {
             assert_eq!(clone.phase, VmPhase::Deleting);
         } else {
-            assert_eq!(clone.condition.as_ref().unwrap().code, "clone_failed");
+            assert_eq!(
+                clone.condition.as_ref().unwrap().code,
+                FaultCode::CloneFailed
+            );
         }
     }
 }
@@ -436,7 +440,7 @@ fn a_clone_task_has_the_progress_and_the_error_of_its_children() {
     let child = world.child_tasks(task)[0];
     let refusal = world.refused(Command::TaskCancel { task: child });
     assert!(refusal.contains(&task.to_string()), "{refusal}");
-    world.copied(Report::Failed(fault("no_space")));
+    world.copied(Report::Failed(fault(FaultCode::NoSpace)));
     assert_eq!(world.task_error(task), world.task_error(child));
 }
 

@@ -1,5 +1,6 @@
 //! Unfinished clones into a shared pool, when the host that copies them is lost.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::vms::{Firmware, VmCreate, VmPhase};
 use api::volumes::VolumePhase;
@@ -91,7 +92,7 @@ fn after_a_cluster_recovery_the_pool_decides_whether_a_clone_is_complete() {
             },
             false => Command::VolumeObserved {
                 volume: COPY,
-                report: Report::Failed(fault("volume_lost")),
+                report: Report::Failed(fault(FaultCode::VolumeLost)),
             },
         });
         assert_eq!(world.vm(DB).phase, VmPhase::Stopped);

@@ -1,5 +1,6 @@
 //! The phases of a rolling update.
 
+use api::FaultCode;
 use api::cluster_update::HostUpdatePhase::{self, *};
 use api::cluster_update::{ClusterUpdateImage, ClusterUpdatePhase, ClusterUpdateStart};
 use api::ids::HostId;
@@ -23,7 +24,7 @@ fn start(sha256: &str, reboot: bool) -> Command {
     command(UpdateChange::Start { request })
 }
 
-fn fetched(host: HostId, error: Option<&str>) -> Command {
+fn fetched(host: HostId, error: Option<FaultCode>) -> Command {
     command(UpdateChange::Fetched {
         host,
         sha256: "ab".into(),
@@ -116,7 +117,7 @@ fn no_host_begins_until_all_have_the_image() {
             .refused(command(UpdateChange::Discard))
             .starts_with("in_use")
     );
-    world.ok(fetched(GAMMA, Some("exhausted")));
+    world.ok(fetched(GAMMA, Some(FaultCode::Exhausted)));
     assert_eq!(
         world.state.update_view().error.unwrap().code,
         api::ErrorCode::Exhausted
@@ -207,7 +208,7 @@ fn a_cancellation_ends_an_evacuation_but_waits_for_a_restart() {
 
 #[test]
 fn a_failed_restart_stops_the_update_and_only_a_missing_host_stays_in_maintenance() {
-    for (code, remaining) in [("image_unusable", 0), ("timeout", 1)] {
+    for (code, remaining) in [(FaultCode::ImageUnusable, 0), (FaultCode::Timeout, 1)] {
         let mut world = started(true);
         complete(&mut world, BETA, &[Preparing, Evacuating, Staging, Staged]);
         report(

@@ -1,5 +1,6 @@
 //! Images on hosts that they were not uploaded to.
 
+use api::FaultCode;
 use api::failover::OnHostLoss;
 use api::ids::HostId;
 use api::images::ImagePhase;
@@ -48,7 +49,7 @@ fn a_start_shows_the_progress_of_the_image_copy_and_waits_for_it() {
     let task = world.ok(start).outcome.task.unwrap();
     let reports = [
         Report::Progress(Percent(40)),
-        Report::Failed(fault("image_not_copied")),
+        Report::Failed(fault(FaultCode::ImageNotCopied)),
     ];
     for command in reports.into_iter().flat_map(copied) {
         world.ok(command);
@@ -76,7 +77,7 @@ fn a_start_fails_if_its_host_cannot_store_the_image() {
     world.ok(raise());
     let start = world.start(WEB);
     let task = world.ok(start).outcome.task.unwrap();
-    for full in copied(Report::Failed(fault("no_space"))) {
+    for full in copied(Report::Failed(fault(FaultCode::NoSpace))) {
         world.ok(full);
     }
     let TaskPhase::Failed { error } = &world.state.task(task).unwrap().phase else {
@@ -97,7 +98,7 @@ fn a_vm_waits_for_its_images_to_come_to_its_host() {
         "not_ready: image `kernel` is still being copied to the VM's host | try again shortly"
     ];
     waits.assert_eq(&world.refused(start.clone()));
-    for failed in copied(Report::Failed(fault("image_not_copied"))) {
+    for failed in copied(Report::Failed(fault(FaultCode::ImageNotCopied))) {
         world.ok(failed.clone());
         assert!(world.ok(failed).changes.is_empty(), "it is no news");
     }
@@ -164,7 +165,10 @@ fn what_was_not_copied_in_time_is_lost_and_says_so() {
     });
     let kernel = world.state.image(KERNEL).unwrap();
     assert_eq!(kernel.phase, ImagePhase::Failed);
-    assert_eq!(kernel.condition.as_ref().unwrap().code, "image_lost");
+    assert_eq!(
+        kernel.condition.as_ref().unwrap().code,
+        FaultCode::ImageLost
+    );
 }
 
 #[test]
@@ -246,7 +250,7 @@ fn a_host_whose_disk_cannot_take_a_copy_leaves_it_to_the_next_one() {
     let failed = |host, code| Command::ImageCopied {
         image: KERNEL,
         host,
-        report: Report::Failed(fault(code)),
+        report: Report::Failed(fault(FaultCode::parse(code))),
     };
     world.ok(failed(first[0], "image_not_copied"));
     assert_eq!(others(&world), first, "it is the network, and tried again");

@@ -3,6 +3,7 @@
 mod fencing;
 mod seeded;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{LunScan, PoolPhase, PoolStatus, SharedLun};
 use api::tasks::TaskPhase;
@@ -173,7 +174,7 @@ fn a_failed_creation_gives_its_cause_and_leaves_no_pool() {
     let mut world = cluster();
     let task = begin(&mut world, json!({"luns": ["naa.1"]}));
     check(&mut world, &[HOST, GAMMA], true);
-    observe(&mut world, BETA, Report::Failed(fault("in_use")));
+    observe(&mut world, BETA, Report::Failed(fault(FaultCode::InUse)));
     assert_eq!(failure(&world, task), "host `beta`: it did not work");
     assert!(store(&world).members.is_empty());
     for host in HOSTS {
@@ -202,7 +203,7 @@ fn a_lun_joins_the_settings_only_when_every_host_has_checked_it() {
     let cause = view.datastore.unwrap().add_failure.unwrap().cause;
     assert!(cause.contains("persistent reservations"), "{cause}");
 
-    for (fault, luns) in [(Some(fault("invalid")), 1), (None, 2)] {
+    for (fault, luns) in [(Some(fault(FaultCode::Invalid)), 1), (None, 2)] {
         world.ok(set(both.clone()));
         let addition = store(&world).check().unwrap();
         check(&mut world, &[HOST, BETA], true);
@@ -418,7 +419,7 @@ fn a_source_that_is_known_to_be_current_loses_its_mark() {
             volume: ROOT,
             overlays: Vec::new(),
             size: api::units::Mib(64),
-            hold: Some(fault("volume_moved")),
+            hold: Some(fault(FaultCode::VolumeMoved)),
         });
         assert_eq!(is_unmarked(&world), founder == HOST);
         assert_eq!(world.state.volume(ROOT).unwrap().is_held(), founder == BETA);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::condition::Condition;
 use hostd_state::records::vms::DropReason::{self, DhcpReply, IpAddress, MacAddress};
 use hostd_state::records::vms::NicDrops;
@@ -65,7 +66,7 @@ fn a_dropped_dhcp_reply_shows_until_anti_spoofing_is_off() {
     let mut host = Host::new(raise());
     assert_eq!(host.run(1, &[DhcpReply]), 1);
     let condition = host.condition().unwrap();
-    assert_eq!(condition.code, "anti_spoofing_drops");
+    assert_eq!(condition.code, FaultCode::AntiSpoofingDrops);
     assert!(condition.cause.contains(MAC) && condition.cause.contains("DHCP server"));
     let command = format!("`lqx vm nic security 'web' {MAC} --anti-spoofing off`");
     assert!(condition.next.contains(&command), "{condition:?}");
@@ -123,9 +124,9 @@ fn other_conditions_come_first_and_a_stopped_vm_has_none() {
     let mut host = Host::new(raise());
     host.run(1, &[MacAddress]);
     host.world.ok(observed(WEB, 1, VmReport::NoRoom));
-    assert_eq!(host.condition().unwrap().code, "no_room");
+    assert_eq!(host.condition().unwrap().code, FaultCode::NoRoom);
     host.world.ok(observed(WEB, 1, VmReport::RoomFound));
-    assert_eq!(host.condition().unwrap().code, "anti_spoofing_drops");
+    assert_eq!(host.condition().unwrap().code, FaultCode::AntiSpoofingDrops);
 
     let ended = VmReport::Ended(api::vms::VmExit::GuestPowerOff);
     host.world.ok(observed(WEB, 1, ended));

@@ -1,5 +1,6 @@
 //! Cluster keys, the data keys of volumes and VMs, and encryption policies.
 
+use api::FaultCode;
 use api::encryption::{HostKeys, KeyServer};
 use api::ids::*;
 use api::units::Millis;
@@ -312,7 +313,10 @@ fn work_goes_to_a_host_that_has_the_key() {
     let create = new_volume(&mut world, COPY, spec);
     world.ok(create);
     let view = |world: &World| world.state.volume_view(world.state.volume(COPY).unwrap());
-    assert_eq!(view(&world).condition.unwrap().code, "key_unavailable");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::KeyUnavailable
+    );
     report(&mut world, &[BETA], &[1]);
     assert_eq!(view(&world).condition, None);
 }

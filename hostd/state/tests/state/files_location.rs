@@ -1,5 +1,6 @@
 //! What becomes of a VM's UEFI variables, TPM state and boot order when its disks change.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::vms::VmExit;
 use hostd_state::apply::command::storage::StorageChange;
@@ -152,7 +153,7 @@ fn only_a_failed_pool_can_be_left_without_the_state() {
     set_disks(world, &["data"]);
     let leave = select(json!({"abandon_others": true}));
     assert!(world.refused(leave.clone()).contains("were found"));
-    let report = hostd_state::Report::Failed(fault("pool_unreachable"));
+    let report = hostd_state::Report::Failed(fault(FaultCode::PoolUnreachable));
     world.ok(Command::PoolObserved {
         pool: NAS,
         host: HOST,

@@ -1,6 +1,7 @@
 //! Volumes that VMs share as folders.
 
 use crate::common::*;
+use api::FaultCode;
 use api::folders::{FolderSpec, VolumeKind};
 use api::ids::*;
 use api::vms::*;
@@ -106,5 +107,5 @@ fn a_vm_with_a_folder_stays_on_its_host_and_says_when_that_works_no_more() {
     let cause = "folder `docs`: its process is gone".to_owned();
     world.ok(observed(WEB, 1, VmReport::FolderFailed { cause }));
     let condition = world.vm(WEB).condition.clone().expect("it says so");
-    assert_eq!(condition.code, "folder_failed");
+    assert_eq!(condition.code, FaultCode::FolderFailed);
 }

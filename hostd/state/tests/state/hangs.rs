@@ -7,7 +7,7 @@ use hostd_state::{VmReport, Want};
 
 fn code(world: &World) -> Option<String> {
     let condition = world.vm(WEB).condition.clone();
-    condition.map(|condition| condition.code)
+    condition.map(|condition| condition.code.to_string())
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tasks and the timeline keep names, users and hosts.
 
+use api::FaultCode;
 use api::events::Noun;
 use api::ids::{AuditId, HostId};
 use api::monitoring::{Alert, Severity};
@@ -106,7 +107,7 @@ fn a_vm_on_an_unreachable_host_is_announced_and_not_counted_as_running() {
             (VmPhase::Running, is_unknown)
         );
         let code = view.condition.map(|it| it.code);
-        assert_eq!(code.as_deref(), is_unknown.then_some("host_unreachable"));
+        assert_eq!(code, is_unknown.then_some(FaultCode::HostUnreachable));
         let count = world.state.vms_counted();
         assert_eq!(
             [count.running, count.unknown],
@@ -190,7 +191,7 @@ fn a_later_step_of_a_reconfiguration_names_the_user_who_requested_it() {
         vm: WEB,
         generation: 1,
         task,
-        fault: Some(common::fault("not_plugged")),
+        fault: Some(common::fault(FaultCode::NotPlugged)),
     });
     let mut tasks = world.state.tasks();
     let reboot = tasks.find(|it| it.kind == TaskKind::VmReboot).unwrap();

@@ -1,5 +1,6 @@
 //! What hosts say of themselves, and the leader of them.
 
+use api::FaultCode;
 use api::hosts::HostPhase;
 use api::ids::HostId;
 use hostd_state::Command;
@@ -31,7 +32,7 @@ fn a_silent_host_says_so_until_it_is_heard_again() {
     let silent = view(&world);
     assert_eq!(silent.phase, HostPhase::Silent);
     let since = silent.condition.unwrap();
-    assert_eq!(since.code, "host_silent");
+    assert_eq!(since.code, FaultCode::HostSilent);
     let again = world.ok(Command::HostSilent { host: HOST });
     assert!(again.changes.is_empty());
     assert_eq!(view(&world).condition.unwrap(), since);

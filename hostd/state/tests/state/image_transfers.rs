@@ -1,5 +1,6 @@
 //! Downloads from a URL, and the names of failed transfers.
 
+use api::FaultCode;
 use api::ids::ImageId;
 use api::images::{ImageKind, ImagePhase};
 use api::tasks::TaskKind;
@@ -41,7 +42,7 @@ fn only_a_stopped_upload_is_replaced() {
     assert!(!retry(&mut world));
     let interrupted = Command::ImageUploadInterrupted {
         image: OLD,
-        fault: fault("upload_interrupted"),
+        fault: fault(FaultCode::UploadInterrupted),
     };
     world.ok(interrupted.clone());
     world.ok(report(OLD, Report::Progress(api::units::Percent(1))));
@@ -61,7 +62,7 @@ fn only_a_stopped_upload_is_replaced() {
 #[test]
 fn a_failed_image_keeps_its_name_while_a_vm_or_an_older_host_needs_that() {
     let mut world = with_upload();
-    world.ok(report(OLD, Report::Failed(fault("image_unusable"))));
+    world.ok(report(OLD, Report::Failed(fault(FaultCode::ImageUnusable))));
     assert!(!retry(&mut world), "older hosts refuse the name");
     world.ok(raise());
     assert!(retry(&mut world));
@@ -73,13 +74,13 @@ fn a_failed_image_keeps_its_name_while_a_vm_or_an_older_host_needs_that() {
     let image = Some(by_name("installer"));
     spec.cdroms = vec![CdromSpec { image }];
     world.ok(create(WEB, spec));
-    world.ok(report(OLD, Report::Failed(fault("image_lost"))));
+    world.ok(report(OLD, Report::Failed(fault(FaultCode::ImageLost))));
     assert!(!retry(&mut world));
 }
 
 #[test]
 fn the_url_of_a_download_is_kept_only_until_the_download_ends() {
-    for end in [Report::Ready, Report::Failed(fault("unavailable"))] {
+    for end in [Report::Ready, Report::Failed(fault(FaultCode::Unavailable))] {
         let mut world = World::furnished();
         world.ok(raise());
         let spec = json!({

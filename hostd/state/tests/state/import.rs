@@ -1,6 +1,7 @@
 //! A VM made of an OVA: all of it or nothing.
 
 use crate::common::*;
+use api::FaultCode;
 use api::appliances::*;
 use api::ids::*;
 use api::images::{ImageKind, ImagePhase};
@@ -247,7 +248,7 @@ fn a_failed_import_is_rolled_back_unless_the_vm_was_edited() {
         }
         world.ok(Command::VolumeObserved {
             volume: VolumeId(Uuid::from_u128(82)),
-            report: Report::Failed(fault("no_space")),
+            report: Report::Failed(fault(FaultCode::NoSpace)),
         });
         let other = world.state.volume(VolumeId(Uuid::from_u128(81))).unwrap();
         assert_eq!(other.phase == VolumePhase::Deleting, !is_edited);

@@ -5,6 +5,7 @@ mod preview;
 mod protection;
 mod warm;
 
+use api::FaultCode;
 use api::appliances::{ApplianceController, ApplianceNic};
 use api::ids::*;
 use api::import_plans::ImportPhase::*;
@@ -182,7 +183,10 @@ fn report_off(world: &mut World, version: &str) {
 /// A cutover from a source that refuses snapshots.
 fn cut_over(world: &mut World) {
     prepare(world);
-    report(world, ImportReport::NoSnapshot(fault("source_privilege")));
+    report(
+        world,
+        ImportReport::NoSnapshot(fault(FaultCode::SourcePrivilege)),
+    );
 }
 
 fn prepare(world: &mut World) {
@@ -254,7 +258,7 @@ fn clean_up(world: &mut World) -> usize {
 }
 
 fn shut_down(world: &mut World) {
-    let problem = Some(fault(SHUTTING_DOWN));
+    let problem = Some(fault(FaultCode::ShuttingDown));
     report(world, ImportReport::Waiting { problem });
 }
 
@@ -362,7 +366,7 @@ fn no_copy_begins_while_its_source_runs_or_from_an_earlier_attempt() {
     report(&mut world, off);
     assert_eq!(
         entry(&world).condition.as_ref().unwrap().code,
-        SOURCE_RUNNING
+        FaultCode::SourceRunning
     );
 
     world.ok(retry(false));
@@ -380,7 +384,10 @@ fn a_retry_resumes_the_copy_only_from_an_unchanged_source() {
     let mut world = copying(1);
     let vm = entry(&world).vm;
     for (version, phase, is_halted) in [("1", Copying, false), ("2", Failed, true)] {
-        copy(&mut world, CopyReport::Halted(fault("no_permission")));
+        copy(
+            &mut world,
+            CopyReport::Halted(fault(FaultCode::parse("no_permission"))),
+        );
         assert_eq!(entry(&world).phase, Failed);
         world.ok(retry(false));
         report_off(&mut world, version);
@@ -394,7 +401,10 @@ fn a_retry_resumes_the_copy_only_from_an_unchanged_source() {
 #[test]
 fn a_copy_that_is_found_complete_ends_although_its_source_has_changed_since() {
     let mut world = copying(1);
-    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourceChanged)),
+    );
     copy(&mut world, CopyReport::Completed);
     assert_eq!(entry(&world).phase, Failed);
     copy(&mut world, CopyReport::FoundComplete);
@@ -406,7 +416,10 @@ fn a_copy_that_is_found_complete_ends_although_its_source_has_changed_since() {
 fn a_retry_deletes_what_a_guest_wrote_only_with_consent() {
     let mut world = copying(1);
     let vm = entry(&world).vm.unwrap();
-    copy(&mut world, CopyReport::Halted(fault(SOURCE_CHANGED)));
+    copy(
+        &mut world,
+        CopyReport::Halted(fault(FaultCode::SourceChanged)),
+    );
     assert!(world.refused(retry(false)).starts_with("consent_required"));
     for request in [retry(true), rollback(true)] {
         crate::destroy::assert_needs_destroy(&mut world, request);
@@ -424,7 +437,10 @@ fn a_retry_deletes_what_a_guest_wrote_only_with_consent() {
 fn a_vm_whose_source_has_changed_cannot_start_and_is_copied_again_if_it_never_ran() {
     let mut world = started(spec(ImportMode::Copy), 1);
     cut_over(&mut world);
-    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourceChanged)),
+    );
     assert!(why_not_start(&world).ends_with("its source has changed"));
     world.ok(retry(false));
     remove(&mut world);
@@ -444,7 +460,10 @@ fn a_rollback_starts_the_source_after_our_vm_is_down_and_keeps_the_volumes() {
 
     world.ok(observed(vm, 1, died()));
     assert_eq!(work(&world), Some(Work::StartSource));
-    report(&mut world, ImportReport::Failed(fault("no_permission")));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::parse("no_permission"))),
+    );
     assert!(why_not_start(&world).ends_with("is being rolled back"));
     world.ok(rollback(false));
     report(&mut world, ImportReport::SourceStarted);
@@ -463,7 +482,10 @@ fn a_retry_resumes_the_copy_if_a_rollback_could_not_start_the_source() {
         let vm = entry(&world).vm.unwrap();
         world.ok(rollback(true));
         world.ok(observed(vm, 1, died()));
-        report(&mut world, ImportReport::Failed(fault("source_power")));
+        report(
+            &mut world,
+            ImportReport::Failed(fault(FaultCode::SourcePower)),
+        );
         let next = &entry(&world).condition.as_ref().unwrap().next;
         assert!(next.ends_with("to resume the copy instead, retry"));
 
@@ -483,7 +505,10 @@ fn a_retry_repeats_the_failed_rollback_of_a_complete_copy() {
     let vm = entry(&world).vm.unwrap();
     world.ok(rollback(false));
     world.ok(observed(vm, 1, died()));
-    report(&mut world, ImportReport::Failed(fault("source_power")));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourcePower)),
+    );
     world.ok(retry(false));
     assert_eq!(work(&world), Some(Work::StartSource));
 }
@@ -492,7 +517,7 @@ fn a_retry_repeats_the_failed_rollback_of_a_complete_copy() {
 fn a_rollback_starts_only_a_source_that_was_seen_running() {
     for (is_shut_down, phase) in [(false, RolledBack), (true, RollingBack)] {
         let mut world = started_with(spec(ImportMode::Copy), 1, ImportSourcePower::Off);
-        let problem = is_shut_down.then(|| fault(SHUTTING_DOWN));
+        let problem = is_shut_down.then(|| fault(FaultCode::ShuttingDown));
         report(&mut world, ImportReport::Waiting { problem });
         cut_over(&mut world);
         world.ok(rollback(false));
@@ -553,7 +578,10 @@ fn a_plan_and_its_source_stay_until_no_copy_needs_them() {
     let delete_plan = || import(ImportChange::PlanDelete { plan: PLAN });
     let delete_source = || import(ImportChange::SourceDelete { source: SOURCE });
     assert!(world.refused(delete_plan()).contains("is in progress"));
-    copy(&mut world, CopyReport::Halted(fault("no_permission")));
+    copy(
+        &mut world,
+        CopyReport::Halted(fault(FaultCode::parse("no_permission"))),
+    );
     assert!(
         world
             .refused(delete_plan())
@@ -592,7 +620,7 @@ fn oversized_reports_are_cut_down_before_they_reach_the_log() {
         other_devices: vec!["x".repeat(1 << 20)],
         ..source_vm(0)
     };
-    let mut long = fault("internal");
+    let mut long = fault(FaultCode::Internal);
     long.cause = "\u{1b}".repeat(1 << 20);
     for report in [
         source_off(&mut world(), huge, "1"),
@@ -624,9 +652,12 @@ fn a_plan_task_has_the_error_of_its_vm() {
     let mut world = copying(1);
     let task = world.newest_task(TaskKind::ImportPlanRun);
     world.assert_too_late(task);
-    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourceChanged)),
+    );
     assert_eq!(
         world.task_error(task).reason.as_deref(),
-        Some(SOURCE_CHANGED)
+        Some("source_changed")
     );
 }

@@ -1,5 +1,6 @@
 //! An intent to delete is used once, and does not act on its own after a recovery.
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId};
 use api::tasks::TaskPhase;
 use api::units::{Mib, Millis};
@@ -7,7 +8,6 @@ use api::vms::{VmExit, VmPhase};
 use hostd_state::apply::invariants;
 use hostd_state::records::intents::Obsolete;
 use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
-use hostd_state::transitions::intents::VOLUME_CHANGED;
 use hostd_state::{Command, Meta, Report, VmReport};
 
 use crate::common::three::{self, BETA};
@@ -88,7 +88,7 @@ fn a_recovered_intent_waits_for_the_check_and_the_confirmation() {
 #[test]
 fn a_layer_that_may_hold_data_gets_no_intent() {
     let mut world = with_snapshot(6);
-    let report = Report::Failed(fault(VOLUME_CHANGED));
+    let report = Report::Failed(fault(FaultCode::VolumeChanged));
     let take = world.snapshot(Take, "b");
     let task = world.ok(take).outcome.task.unwrap();
     world.ok(Command::VmSnapshotObserved {

@@ -1,5 +1,6 @@
 //! How hosts come and go.
 
+use api::FaultCode;
 use api::hosts::HostPhase;
 use api::ids::{HostId, JoinTokenId};
 use api::names::Ref;
@@ -209,7 +210,7 @@ fn a_network_is_ready_when_every_host_that_is_up_has_it() {
     world.ok(start);
     assert_eq!(world.vm(WEB).phase, VmPhase::Starting);
 
-    world.ok(says(BETA, Report::Failed(fault("network_error"))));
+    world.ok(says(BETA, Report::Failed(fault(FaultCode::NetworkError))));
     let why = Some("host `beta`: it did not work".to_owned());
     assert_eq!(lan(&world), (NetworkPhase::Failed, why.clone()));
     world.ok(says(HOST, Report::Ready));

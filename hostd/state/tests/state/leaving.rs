@@ -1,5 +1,6 @@
 //! VMs leave a host in maintenance by themselves, or stay and say why; none of them is lost or stopped.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::names::Ref;
 use api::pools::{PoolCreate, PoolKind};
@@ -107,7 +108,7 @@ fn vms_leave_one_after_the_other_and_go_on_from_where_they_were() {
     // What was fetched ahead has to be fetched again.
     for host in [BETA, GAMMA] {
         for image in [KERNEL, INITRD] {
-            let report = Report::Failed(fault("image_not_copied"));
+            let report = Report::Failed(fault(FaultCode::ImageNotCopied));
             world.ok(Command::ImageCopied {
                 image,
                 host,
@@ -154,8 +155,11 @@ fn a_vm_that_can_not_be_saved_runs_on_and_leaves_when_it_is_rebooted() {
     runs(&mut world, HOST, DB, "db", 256);
     world.ok(maintenance(HOST, true));
     fetched(&mut world);
-    let unsavable =
-        VmReport::NotSuspended(Fault::new("not_savable", "a TPM can not be saved", "n"));
+    let unsavable = VmReport::NotSuspended(Fault::new(
+        FaultCode::NotSavable,
+        "a TPM can not be saved",
+        "n",
+    ));
     world.ok(observed(WEB, 1, unsavable.clone()));
     assert_eq!(place(&world, WEB), (HOST, VmPhase::Running, 1));
     assert_eq!(place(&world, DB), (HOST, VmPhase::Suspending, 1));
@@ -208,7 +212,7 @@ fn who_does_not_go_on_elsewhere_turns_back_and_keeps_its_state() {
     world.ok(maintenance(HOST, true));
     fetched(&mut world);
     world.ok(saved(1, WEB));
-    let failed = || VmReport::LaunchFailed(fault("not_resumed"));
+    let failed = || VmReport::LaunchFailed(fault(FaultCode::NotResumed));
     world.ok(observed(WEB, 2, failed()));
     assert_eq!(place(&world, WEB), (HOST, VmPhase::Starting, 3));
     assert_eq!(world.vm(WEB).on_disk, Some(1));
@@ -371,6 +375,6 @@ fn a_vm_says_that_it_leaves() {
     world.ok(maintenance(HOST, true));
     fetched(&mut world);
     let told = world.state.vm_view(world.vm(WEB)).condition.unwrap();
-    assert_eq!(told.code, "leaving_host");
+    assert_eq!(told.code, FaultCode::LeavingHost);
     assert!(told.since > Millis(1_000_000));
 }

@@ -1,7 +1,6 @@
 //! The life of a VM, its tasks and what else hangs on it, told as stories.
 
 use crate::common::*;
-use api::ErrorCode;
 use api::hosts::{CpuRegister, CpuWord};
 use api::ids::*;
 use api::images::{ImageFormat, ImageKind, ImagePhase};
@@ -10,6 +9,7 @@ use api::units::{Mib, Millis};
 use api::users::{AuditRecord, Role, Secret, TokenKind};
 use api::vms::*;
 use api::volumes::VolumeUpdate;
+use api::{ErrorCode, FaultCode};
 use expect_test::{Expect, expect};
 use hostd_state::rules::can;
 use hostd_state::{Command, Idempotency, Meta, Report, StopMode, VmReport, Want};
@@ -179,7 +179,13 @@ fn a_panic_is_told_or_ends_the_vm_as_its_spec_says() {
 
     let cause = "the process is gone".to_owned();
     let failed = VmReport::TpmFailed { cause };
-    let code = |world: &World| world.vm(WEB).condition.as_ref().map(|it| it.code.clone());
+    let code = |world: &World| {
+        world
+            .vm(WEB)
+            .condition
+            .as_ref()
+            .map(|it| it.code.to_string())
+    };
     world.ok(observed(WEB, 2, failed.clone()));
     assert_eq!(code(&world).as_deref(), Some("tpm_failed"));
     // The worse of the two is told, and stays.
@@ -287,12 +293,12 @@ fn a_launch_that_fails_says_why_in_vm_and_task() {
     world.ok(observed(
         WEB,
         1,
-        VmReport::LaunchFailed(fault("kernel_not_bootable")),
+        VmReport::LaunchFailed(fault(FaultCode::parse("kernel_not_bootable"))),
     ));
     assert_eq!(world.vm(WEB).phase, VmPhase::Failed);
     assert_eq!(
         world.vm(WEB).condition.as_ref().unwrap().code,
-        "kernel_not_bootable"
+        FaultCode::parse("kernel_not_bootable")
     );
     let TaskPhase::Failed { error } = phase_of(&world, task) else {
         panic!("the task has not failed")
@@ -460,7 +466,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
         (view(&world).size, view(&world).growing_to),
         (larger(5), None)
     );
-    world.ok(grown(larger(5), Some(fault("late"))));
+    world.ok(grown(larger(5), Some(fault(FaultCode::parse("late")))));
     assert_eq!(view(&world).size, larger(5));
 
     for wrong in [Mib(0), size, larger(5), Mib(api::volumes::SIZE_MAX.0 + 1)] {
@@ -487,7 +493,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
         }
     }
     // It could not: it is as it was, and may be asked again.
-    world.ok(grown(larger(7), Some(fault("no_space"))));
+    world.ok(grown(larger(7), Some(fault(FaultCode::NoSpace))));
     assert_eq!(
         (view(&world).size, view(&world).growing_to),
         (larger(5), None)
@@ -498,7 +504,7 @@ fn a_volume_grows_once_at_a_time_and_never_shrinks() {
     // Its bytes are lost meanwhile.
     world.ok(Command::VolumeObserved {
         volume: ROOT,
-        report: Report::Failed(fault("volume_lost")),
+        report: Report::Failed(fault(FaultCode::VolumeLost)),
     });
     assert!(matches!(phase_of(&world, task), TaskPhase::Failed { .. }));
     assert_eq!(view(&world).growing_to, None);

@@ -1,5 +1,6 @@
 //! Adding and replacing the disks of LVM pools.
 
+use api::FaultCode;
 use api::ids::{PoolDiskId, PoolId, TaskId};
 use api::pools::PoolKind;
 use api::tasks::TaskPhase;
@@ -106,8 +107,8 @@ fn a_change_reserves_its_disks_and_takes_effect_when_the_host_has_finished() {
 #[test]
 fn a_failed_replacement_keeps_the_disks_that_hold_the_data() {
     for (progress, expected) in [
-        (DiskProgress::Refused(fault("invalid")), "a,b"),
-        (DiskProgress::Incomplete(fault("not_ready")), "b,c"),
+        (DiskProgress::Refused(fault(FaultCode::Invalid)), "a,b"),
+        (DiskProgress::Incomplete(fault(FaultCode::NotReady)), "b,c"),
     ] {
         let mut world = world();
         world.ok(request(MIRROR, &["c"], Some("a")));

@@ -1,5 +1,6 @@
 //! Guarantees stay within RAM, and full sizes within RAM plus the tier.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolDiskId, ResourcePoolId, VmId, VolumeId};
 use api::memory_tier::MemoryTierSet;
 use api::names::Ref;
@@ -133,7 +134,10 @@ fn every_way_to_raise_a_running_guarantee_needs_ram() {
 #[test]
 fn a_failed_tier_stops_no_running_vm_but_a_restart_must_fit() {
     let mut world = overcommitted();
-    world.ok(report(HOST, TierReport::Failed(fault("disk_failed"))));
+    world.ok(report(
+        HOST,
+        TierReport::Failed(fault(FaultCode::DiskFailed)),
+    ));
     assert_eq!(world.state.tier_shortfall(HOST), Some(Mib(2032 - RAM)));
     world.ok(observed(
         vm(0),

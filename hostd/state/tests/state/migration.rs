@@ -1,5 +1,6 @@
 //! Live migration has one owner at a time, refuses early, and drives evacuation.
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId, VmId};
 use api::migration::{EvacuationMethod, MigrationProgress, VmMigrate};
 use api::names::Ref;
@@ -53,7 +54,7 @@ fn resumed() -> MigrationReport {
 }
 
 fn failed() -> MigrationReport {
-    MigrationReport::Failed(fault("migration_failed"))
+    MigrationReport::Failed(fault(FaultCode::MigrationFailed))
 }
 
 fn reserved(world: &World, host: HostId) -> u64 {
@@ -217,7 +218,7 @@ fn an_evacuation_tries_three_times_and_leaves_the_vm_running() {
     let host = world.state.host_view(world.state.host(HOST).unwrap());
     assert_eq!(
         host.maintenance.unwrap().staying[0].condition.code,
-        "could_not_leave"
+        FaultCode::CouldNotLeave
     );
 }
 

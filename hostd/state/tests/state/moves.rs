@@ -1,5 +1,6 @@
 //! Volume moves between pools.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{PoolCreate, PoolKind};
 use api::tasks::TaskPhase;
@@ -115,7 +116,11 @@ fn a_late_report_never_commits_an_outdated_copy() {
     assert_eq!(report(world, task, Synchronized(1)), None);
     assert_eq!(report(world, next, Synchronized(1)), Some(NAS));
     assert_eq!(
-        report(world, next, MoveReport::Failed(fault("late"))),
+        report(
+            world,
+            next,
+            MoveReport::Failed(fault(FaultCode::parse("late")))
+        ),
         Some(NAS)
     );
     world.refused(Command::VolumeMoveCancel { volume: ROOT });

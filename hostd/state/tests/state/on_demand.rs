@@ -1,5 +1,6 @@
 //! Volumes that are copied on demand: reports, refusals, evacuation and deletion.
 
+use api::FaultCode;
 use api::ids::{BackupId, HostId, ImportPlanId};
 use api::units::Mib;
 use api::vms::{VmExit, VmPhase, VmUpdate};
@@ -70,10 +71,13 @@ fn progress_and_problems_show_on_the_volume_until_the_copy_completes() {
         present_bytes: 5 << 20,
         bytes_per_second: 1 << 20,
     };
-    let problem = Some(fault("source_unreachable"));
+    let problem = Some(fault(FaultCode::SourceUnreachable));
     report(&mut world, HOST, CopyReport::Progress { progress, problem });
     assert_eq!(view(&world).copy.unwrap().copied_bytes, 5 << 20);
-    assert_eq!(view(&world).condition.unwrap().code, "source_unreachable");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::SourceUnreachable
+    );
 
     let problem = None;
     report(&mut world, HOST, CopyReport::Progress { progress, problem });
@@ -91,11 +95,11 @@ fn a_halted_copy_does_not_complete() {
     report(
         &mut world,
         HOST,
-        CopyReport::Halted(fault("source_changed")),
+        CopyReport::Halted(fault(FaultCode::SourceChanged)),
     );
     let copy = report(&mut world, HOST, CopyReport::Completed).unwrap();
     assert!(copy.is_halted);
-    assert_eq!(copy.problem.unwrap().code, "source_changed");
+    assert_eq!(copy.problem.unwrap().code, FaultCode::SourceChanged);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! VMs that come up by themselves: which of them first, and which wait for others.
 
+use api::FaultCode;
 use api::affinity::Affinity;
 use api::failover::RestartPriority::{self, High, Low, Normal};
 use api::ids::{HostId, VmId};
@@ -286,7 +287,11 @@ fn nobody_waits_for_what_cannot_come_nor_when_a_user_says_start() {
     assert_eq!(world.vm(WEB).want(), Want::Up { generation: 2 });
 
     let mut world = web_after_db();
-    world.ok(observed(DB, 2, VmReport::LaunchFailed(fault("broken"))));
+    world.ok(observed(
+        DB,
+        2,
+        VmReport::LaunchFailed(fault(FaultCode::parse("broken"))),
+    ));
     assert_eq!(world.vm(WEB).want(), Want::Up { generation: 2 });
 
     let mut world = web_after_db();

@@ -1,6 +1,7 @@
 //! PCI devices of hosts that VMs have for themselves.
 
 use crate::common::*;
+use api::FaultCode;
 use api::ids::*;
 use api::names::Ref;
 use api::pci::{PciAddress, PciDevice};
@@ -165,7 +166,7 @@ fn a_device_comes_to_a_vm_that_runs_and_goes_again() {
     let (command, task) = plug(&mut world, add(3));
     world.ok(command);
     assert_eq!(world.vm(WEB).passthrough, [at(3)]);
-    world.ok(tell(task, Some(fault("not_plugged"))));
+    world.ok(tell(task, Some(fault(FaultCode::NotPlugged))));
     assert!(world.vm(WEB).passthrough.is_empty());
 
     let (command, task) = plug(&mut world, add(3));

@@ -1,5 +1,6 @@
 //! The evacuation of a pool.
 
+use api::FaultCode;
 use api::ids::{PoolId, TaskId, VolumeId};
 use api::pools::evacuation::{PoolContent, PoolEvacuate};
 use api::tasks::TaskPhase;
@@ -175,11 +176,11 @@ fn a_volume_stays_after_three_failures_or_a_cancelled_move() {
     world.ok(Command::VolumeMoveCancel { volume: ROOT });
     report(world, ROOT, [CleanedUp]);
     for _ in 0..3 {
-        report(world, SPARE, [Failed(fault("no_room")), CleanedUp]);
+        report(world, SPARE, [Failed(fault(FaultCode::NoRoom)), CleanedUp]);
     }
     let error = error(world, task);
     assert!(error.contains("`root`: the move was cancelled"), "{error}");
-    assert!(error.contains(&fault("no_room").cause), "{error}");
+    assert!(error.contains(&fault(FaultCode::NoRoom).cause), "{error}");
 }
 
 #[test]
@@ -315,7 +316,7 @@ fn a_volume_moves_while_the_evacuation_waits_for_another() {
     let start = world.start(WEB);
     world.ok(start);
     evacuate(world);
-    report(world, SPARE, [Failed(fault("no_room")), CleanedUp]);
+    report(world, SPARE, [Failed(fault(FaultCode::NoRoom)), CleanedUp]);
     complete(world, SPARE);
     assert!(world.state.volume(ROOT).unwrap().moving.is_none());
     world.ok(observed(WEB, 1, VmReport::Running));

@@ -1,5 +1,6 @@
 //! A host that lives loses a pool that others reach: its VMs that need it start there, and never twice.
 
+use api::FaultCode;
 use api::ids::HostId;
 use api::vms::{VmExit, VmPhase};
 use expect_test::expect;
@@ -17,7 +18,7 @@ fn pool(host: HostId, report: Report) -> Command {
 }
 
 fn away() -> Report {
-    Report::Failed(fault("pool_away"))
+    Report::Failed(fault(FaultCode::PoolAway))
 }
 
 fn lost(host: HostId) -> Command {

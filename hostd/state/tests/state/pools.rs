@@ -1,5 +1,6 @@
 //! Shared pools, the volumes in them, and VMs that are not bound to their host.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, VolumeId};
 use api::pools::{PoolCreate, PoolKind, PoolPhase};
 use api::tasks::TaskPhase;
@@ -80,7 +81,10 @@ fn a_pool_is_ready_when_all_hosts_have_it_and_its_failures_have_a_host() {
     let phase = |world: &World| world.state.pool(NAS).unwrap().phase;
     assert_eq!(phase(&world), PoolPhase::Creating);
     assert!(world.state.pool(NAS).unwrap().founded);
-    world.ok(says(BETA, Report::Failed(fault("pool_unreachable"))));
+    world.ok(says(
+        BETA,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    ));
     let pool = world.state.pool(NAS).unwrap();
     assert_eq!(pool.phase_on(HOST), PoolPhase::Ready);
     assert_eq!(pool.phase_on(BETA), PoolPhase::Failed);
@@ -115,7 +119,10 @@ fn a_pool_is_ready_when_all_hosts_have_it_and_its_failures_have_a_host() {
 #[test]
 fn a_volume_is_made_by_a_host_that_has_the_pool() {
     let mut world = world();
-    world.ok(says(BETA, Report::Failed(fault("pool_unreachable"))));
+    world.ok(says(
+        BETA,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    ));
     let mut create = in_pool(&mut world);
     if let Command::VolumeCreate { spec, .. } = &mut create {
         spec.host = Some(by_name("beta"));
@@ -154,7 +161,10 @@ fn a_vm_roams_when_all_its_volumes_are_shared() {
     let beta = world.state.host(BETA).unwrap().clone();
     // Kernel and initrd.
     assert_eq!(world.state.can_run_on(&web, &beta).unwrap().copies, 2);
-    world.ok(says(BETA, Report::Failed(fault("pool_unreachable"))));
+    world.ok(says(
+        BETA,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    ));
     let refused = world.state.can_run_on(&web, &beta).unwrap_err();
     expect!["host `beta` cannot reach pool `nas`"].assert_eq(&refused.message);
     world.ok(says(BETA, Report::Ready));
@@ -207,7 +217,10 @@ fn a_vm_that_is_down_goes_to_another_host() {
     world.ok(observed(WEB, 1, VmReport::Ended(VmExit::GuestPowerOff)));
     world.ok(to(Some("alpha")));
     assert_eq!(world.vm(WEB).host, HOST);
-    world.ok(says(BETA, Report::Failed(fault("pool_unreachable"))));
+    world.ok(says(
+        BETA,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    ));
     expect!["not_ready: host `beta` cannot reach pool `nas` | check the pool's condition"]
         .assert_eq(&world.refused(to(Some("beta"))));
     expect![[r#"exhausted: no suitable host: `alpha`: VM `web` is already on that host; `beta`: host `beta` cannot reach pool `nas` | make all required resources available on one host, or request less"#]]
@@ -220,12 +233,12 @@ fn a_vm_waits_for_its_storage_and_says_so() {
     let start = world.start(WEB);
     let task = world.task();
     world.ok(start);
-    let locked = VmReport::Waits(fault("volume_locked"));
+    let locked = VmReport::Waits(fault(FaultCode::VolumeLocked));
     world.ok(observed(WEB, 1, locked.clone()));
     assert_eq!(world.vm(WEB).phase, VmPhase::Starting);
     let code = |world: &World| {
         let view = world.state.vm_view(world.vm(WEB));
-        view.condition.map(|condition| condition.code)
+        view.condition.map(|condition| condition.code.to_string())
     };
     assert_eq!(code(&world).as_deref(), Some("volume_locked"));
     assert!(world.ok(observed(WEB, 1, locked)).changes.is_empty());
@@ -233,7 +246,7 @@ fn a_vm_waits_for_its_storage_and_says_so() {
     assert_eq!(code(&world), None);
 
     // Its server goes away under it, and comes back.
-    world.ok(says(HOST, Report::Failed(fault("pool_away"))));
+    world.ok(says(HOST, Report::Failed(fault(FaultCode::PoolAway))));
     assert_eq!(code(&world).as_deref(), Some("pool_away"));
     assert_eq!(world.vm(WEB).phase, VmPhase::Running);
     world.ok(says(HOST, Report::Ready));
@@ -302,7 +315,10 @@ fn lost_writes_are_recorded_until_the_pool_is_surveyed() {
 fn an_unavailable_default_pool_is_refused_and_never_replaced_by_local_storage() {
     let mut world = world();
     for host in [HOST, BETA] {
-        world.ok(says(host, Report::Failed(fault("pool_unreachable"))));
+        world.ok(says(
+            host,
+            Report::Failed(fault(FaultCode::PoolUnreachable)),
+        ));
     }
     let mut create = world.volume_create(ROOT, "root", 64);
     if let Command::VolumeCreate { spec, .. } = &mut create {

@@ -1,6 +1,7 @@
 //! What is refused, in which words: a code for programs, a sentence and a hint for people.
 
 use crate::common::*;
+use api::FaultCode;
 use api::ids::*;
 use api::images::{ImageCreate, ImageFormat, ImageKind};
 use api::limits::{NicLimits, RateLimits};
@@ -27,7 +28,7 @@ fn what_a_vm_may_not_be() {
     world.ok(make);
     world.ok(Command::VolumeObserved {
         volume: broken,
-        report: Report::Failed(fault("no_space")),
+        report: Report::Failed(fault(FaultCode::NoSpace)),
     });
     let with = |change: &dyn Fn(&mut VmCreate)| {
         let mut spec = vm_spec("db", 256);

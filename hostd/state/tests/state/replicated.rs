@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::hosts::DiskInfo;
 use api::ids::{HostId, PoolDiskId, PoolId, TaskId, VolumeId};
 use api::pools::replicated::{DiskChoice, PoolRecover, ReplicationPlanRequest};
@@ -278,7 +279,7 @@ fn placement_leaves_the_pools_memory_alone_and_no_view_shows_a_key() {
 fn a_failed_creation_erases_its_disks_before_the_pool_disappears() {
     let mut site = Site::new(3);
     let task = site.create();
-    let (disk, fault) = (site.disk(1), Some(fault("disk_failed")));
+    let (disk, fault) = (site.disk(1), Some(fault(FaultCode::DiskFailed)));
     site.ok(Change::DiskObserved { disk, fault });
     let TaskPhase::Failed { error } = site.phase(task) else {
         panic!("the task did not fail");
@@ -331,7 +332,10 @@ fn a_disk_stays_if_its_replacement_fails() {
     let old = site.disk(0);
     let replace = site.disks(&[(0, "b")], &[old]).unwrap();
     let task = site.ok(replace).unwrap();
-    let (disk, fault) = (site.layout().disks[3].id, Some(fault("disk_failed")));
+    let (disk, fault) = (
+        site.layout().disks[3].id,
+        Some(fault(FaultCode::DiskFailed)),
+    );
     site.ok(Change::DiskObserved { disk, fault });
     assert!(matches!(site.phase(task), TaskPhase::Failed { .. }));
     assert_eq!(site.layout().disk(old).unwrap().phase, DiskPhase::Active);
@@ -444,7 +448,7 @@ fn deleting_a_pool_that_was_not_recovered_erases_nothing() {
     new.ok(Change::Recover(recovery));
     assert_eq!(new.layout().stage, Stage::Recovering);
     assert_eq!(new.layout().monitors().len(), 2);
-    let fault = fault("timeout");
+    let fault = fault(FaultCode::Timeout);
     new.ok(Change::TimedOut { fault });
     assert!(new.layout().disks.iter().all(|disk| disk.stays()));
     let task = new.world.task();
@@ -486,7 +490,10 @@ fn an_incomplete_volume_is_recovered_as_failed() {
     let [whole, half] = ids.map(|id| new.world.state.volume(id).unwrap());
     assert_eq!(whole.phase, VolumePhase::Ready);
     assert_eq!(half.phase, VolumePhase::Failed);
-    assert_eq!(half.condition.as_ref().unwrap().code, "volume_incomplete");
+    assert_eq!(
+        half.condition.as_ref().unwrap().code,
+        FaultCode::VolumeIncomplete
+    );
 }
 
 #[test]
@@ -545,7 +552,7 @@ fn only_an_unavailable_pool_is_deleted_with_its_volumes() {
     assert_eq!(site.layout().disks, []);
     assert!(site.world.state.volume(three::DATA).is_none());
     let root = site.world.state.volume(ROOT).unwrap();
-    assert_eq!(root.condition.as_ref().unwrap().code, "volume_lost");
+    assert_eq!(root.condition.as_ref().unwrap().code, FaultCode::VolumeLost);
 }
 
 proptest! {
@@ -572,7 +579,7 @@ proptest! {
                 2 => site.disks(&new, &[disk]).map(command),
                 3 => Some(command(Change::DiskObserved {
                     disk,
-                    fault: (index > 1).then(|| fault("disk_failed")),
+                    fault: (index > 1).then(|| fault(FaultCode::DiskFailed)),
                 })),
                 4 => {
                     drained.insert(disk);

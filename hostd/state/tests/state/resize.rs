@@ -1,6 +1,7 @@
 //! Memory and vCPUs of a VM that runs: within what it was started for, and what its host has.
 
 use crate::common::*;
+use api::FaultCode;
 use api::ids::TaskId;
 use api::tasks::TaskPhase;
 use api::units::Mib;
@@ -52,7 +53,7 @@ impl Growing {
     fn told(&mut self, task: TaskId, silent: bool) {
         let vm = WEB;
         let generation = self.0.vm(vm).generation;
-        let fault = silent.then(|| fault("guest_silent"));
+        let fault = silent.then(|| fault(FaultCode::GuestSilent));
         self.0.ok(Command::VmPlugged {
             vm,
             generation,

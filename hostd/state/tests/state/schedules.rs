@@ -1,12 +1,12 @@
 //! Snapshot and power schedules, and the expiry of snapshots.
 
-use api::ErrorCode;
 use api::access::SubjectKind;
 use api::ids::*;
 use api::schedules::Schedule;
 use api::units::Millis;
 use api::users::{Role, Secret, TokenKind, UserUpdate};
 use api::vms::{VmCreate, VmExit, VmPhase};
+use api::{ErrorCode, FaultCode};
 use hostd_state::apply::snapshot;
 use hostd_state::jobs::schedules::ScheduleChange;
 use hostd_state::records::access::{GrantRecord, GrantScope};
@@ -333,7 +333,7 @@ fn the_expiry_of_a_fork_keeps_its_branches_and_a_failed_deletion_is_repeated_lat
     assert_eq!(names(&world), ["side", "tip"]);
     world.pass(10);
     world.ok(ScheduleChange::Advance.into());
-    report(&mut world, Report::Failed(fault("io")));
+    report(&mut world, Report::Failed(fault(FaultCode::parse("io"))));
     assert!(!world.state.has_schedule_work(world.at));
     live(&mut world, 59 * MINUTE);
     assert_eq!(names(&world), ["side", "tip"]);
@@ -396,7 +396,7 @@ fn a_failed_snapshot_is_reported_and_a_wrong_date_never_displaces_the_newest() {
     run(&mut world, FIRST);
     let first = names(&world);
     world.ok(ScheduleChange::Run { id: FIRST }.into());
-    report(&mut world, Report::Failed(fault("io")));
+    report(&mut world, Report::Failed(fault(FaultCode::parse("io"))));
     settle(&mut world);
     assert!(names(&world) == first && cause(&world).contains("it did not work"));
     jump(&mut world, NOON - 10 * DAY);

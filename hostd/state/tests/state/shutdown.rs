@@ -2,6 +2,7 @@
 
 pub mod ups;
 
+use api::FaultCode;
 use api::failover::RestartPriority;
 use api::ids::{HostId, VmId};
 use api::shutdown::ShutdownPhase::{self, *};
@@ -396,7 +397,11 @@ fn a_guest_that_ignores_the_shutdown_is_suspended_or_named_and_keeps_its_power()
     ignores(&mut world, BATCH);
     assert_eq!(world.vm(BATCH).phase, VmPhase::Suspending);
     assert!(world.refused(CANCEL).contains("is being suspended"));
-    reports(&mut world, BATCH, VmReport::NotSuspended(fault("no_room")));
+    reports(
+        &mut world,
+        BATCH,
+        VmReport::NotSuspended(fault(FaultCode::NoRoom)),
+    );
     let blockers = world.state.shutdown_view().blockers;
     assert!(blockers.len() == 1 && blockers[0].starts_with("VM `batch`: the guest did not shut"));
     assert_eq!(world.vm(WEB).phase, VmPhase::Running);
@@ -474,7 +479,7 @@ fn writes_are_pending_on_a_host_whose_vms_wait_for_a_pool() {
     assert_eq!(world.state.pending_writes(HOST), None);
     let pool = world.state.pools().next().unwrap().id;
     for host in [HOST, BETA] {
-        let report = hostd_state::Report::Failed(fault("pool_away"));
+        let report = hostd_state::Report::Failed(fault(FaultCode::PoolAway));
         world.ok(Command::PoolObserved { pool, host, report });
     }
     let danger = world.state.pending_writes(HOST).unwrap();

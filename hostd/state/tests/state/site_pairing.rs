@@ -1,5 +1,6 @@
 //! Pairing and unpairing sites, their protection rules, and the lag that they show.
 
+use api::FaultCode;
 use api::ids::SiteId;
 use api::units::Millis;
 use hostd_state::Command;
@@ -108,7 +109,7 @@ fn a_code_works_once_within_an_hour_unless_it_is_replaced() {
 
     let failing = new_site(world, "other");
     world.ok(failing);
-    end_job(world, json!({"failed": fault("no_space")}));
+    end_job(world, json!({"failed": fault(FaultCode::NoSpace)}));
     assert_eq!(world.state.sites().count(), 1);
     assert_eq!(world.state.backup_targets().count(), 2);
 }

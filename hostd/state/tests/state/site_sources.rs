@@ -2,6 +2,7 @@
 
 mod trashed;
 
+use api::FaultCode;
 use api::ids::{ProjectId, SiteId, TaskId};
 use api::names::Ref;
 use api::sites::{ProtectionRule, ReplicaRole, ReplicaSelection, SiteUpdate};
@@ -9,7 +10,7 @@ use api::users::Secret;
 use api::vms::{VmExit, VmPhase, VmUpdate};
 use hostd_state::jobs::backups::{BackupChange, JobReport, JobResult};
 use hostd_state::jobs::sites::{NewSite, SiteChange};
-use hostd_state::records::backups::{DAMAGED, Stored, Work};
+use hostd_state::records::backups::{Stored, Work};
 use hostd_state::records::sites::{
     PointRequest, ReplicaRecord, ReplicaStatus, SiteAccess, SiteStatus,
 };
@@ -89,7 +90,7 @@ fn protected_with(nics: Vec<api::vms::NicSpec>) -> World {
 }
 
 /// Runs the next job, which succeeds or fails with the given code.
-fn end_job(world: &mut World, failure: Option<&str>) -> TaskId {
+fn end_job(world: &mut World, failure: Option<FaultCode>) -> TaskId {
     let job = world.state.next_backup_job(HOST).unwrap().clone();
     let (task, next) = (job.task, world.task());
     let result = match job.work {
@@ -194,8 +195,8 @@ fn points_are_sent_ahead_of_the_objective_and_repeated_after_failures() {
     tick(&mut world, 11);
     assert_eq!(replica(&world).job, None);
     tick(&mut world, 1);
-    let interrupted = end_job(&mut world, Some("wrong_phase"));
-    let failed = end_job(&mut world, Some("wrong_phase"));
+    let interrupted = end_job(&mut world, Some(FaultCode::WrongPhase));
+    let failed = end_job(&mut world, Some(FaultCode::WrongPhase));
     assert!(replica(&world).job.is_none() && replica(&world).condition.is_some());
     tick(&mut world, 1);
     let sent = end_job(&mut world, None);
@@ -221,7 +222,7 @@ fn after_an_outage_only_a_newer_status_lets_a_vm_start() {
     world.ok(stale);
     assert_eq!(world.vm(WEB).want(), Want::Nothing);
     let condition = world.state.vm_view(world.vm(WEB)).condition;
-    assert_eq!(condition.unwrap().code, "awaits_site");
+    assert_eq!(condition.unwrap().code, FaultCode::AwaitsSite);
     let remedy = world.state.vm_view(world.vm(WEB)).remedy.unwrap();
     assert_eq!(remedy.operation, "site_allow_start");
     assert!(remedy.text.ends_with("does not run there, allow the start"));
@@ -254,7 +255,7 @@ fn a_failed_over_vm_stays_down_and_becomes_a_standby_after_a_verified_backup() {
 
     reprotect(&mut world);
     end_job(&mut world, None);
-    end_job(&mut world, Some(DAMAGED));
+    end_job(&mut world, Some(FaultCode::ChecksumMismatch));
     tick(&mut world, 1);
     end_job(&mut world, None);
     assert_eq!(replica(&world).role, ReplicaRole::Saving);
@@ -398,7 +399,7 @@ fn set_rule(world: &mut World, edit: fn(&mut ProtectionRule)) {
 }
 
 fn cut_link(world: &mut World) {
-    let (site, fault) = (SITE, fault("unavailable"));
+    let (site, fault) = (SITE, fault(FaultCode::Unavailable));
     world.ok(command(SiteChange::Unreachable { site, fault }));
 }
 

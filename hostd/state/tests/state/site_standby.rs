@@ -5,6 +5,7 @@ mod kept;
 mod lost_repository;
 mod older_site;
 
+use api::FaultCode;
 use api::ids::*;
 use api::names::Ref;
 use api::recovery_plans::{RecoveryKind, RecoveryStart};
@@ -270,7 +271,11 @@ fn a_failed_restore_never_leaves_a_mix_of_points_applied() {
     let first = replica(&world).receiving.applied;
     receive(&mut world, 2, &[64, 64]);
     let task = start(&mut world).task;
-    report(&mut world, task, JobReport::Failed(fault("unavailable")));
+    report(
+        &mut world,
+        task,
+        JobReport::Failed(fault(FaultCode::Unavailable)),
+    );
     assert_eq!(targets(&world), [1]);
     assert_eq!(replica(&world).receiving.applied, first);
 
@@ -278,7 +283,11 @@ fn a_failed_restore_never_leaves_a_mix_of_points_applied() {
     change(&mut world, SiteChange::Tick);
     let task = start(&mut world).task;
     commit(&mut world, task);
-    report(&mut world, task, JobReport::Failed(fault("unavailable")));
+    report(
+        &mut world,
+        task,
+        JobReport::Failed(fault(FaultCode::Unavailable)),
+    );
     assert_eq!(targets(&world), [2, 2]);
     assert_eq!(replica(&world).receiving.applied, None);
 
@@ -402,7 +411,7 @@ fn a_failing_check_is_shown_until_the_point_is_accepted() {
     let mut world = with_standby(&[64]);
     offer(&mut world, &[WEB], 2);
     let (vm, _, snapshot) = world.state.offered_points().remove(0);
-    let fault = fault("unavailable");
+    let fault = fault(FaultCode::Unavailable);
     let failed = SiteChange::CheckFailed {
         vm,
         snapshot,

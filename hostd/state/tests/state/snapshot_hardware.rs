@@ -1,5 +1,6 @@
 //! Snapshots of VMs whose disks and hardware have changed since.
 
+use api::FaultCode;
 use api::ids::*;
 use api::snapshots::SnapshotRevert;
 use api::tasks::TaskPhase;
@@ -127,7 +128,7 @@ fn a_revert_reserves_its_devices_and_a_failure_releases_them() {
     let start = world.start(WEB);
     assert!(world.refused(start).contains("is being reverted"));
 
-    report(&mut world, Report::Failed(fault("no_space")));
+    report(&mut world, Report::Failed(fault(FaultCode::NoSpace)));
     assert!(disks(&world).is_empty() && world.vm(WEB).nics.is_empty());
     assert_eq!(world.state.volume(ROOT).unwrap().files.next(), 3);
     world.ok(rival);
@@ -304,7 +305,7 @@ fn a_deletion_fails_with_the_merge_of_a_hidden_snapshot() {
     let delete = world.snapshot(Delete, "b");
     let task = world.ok(delete).outcome.task.unwrap();
     report(&mut world, Report::Ready);
-    report(&mut world, Report::Failed(fault("no_space")));
+    report(&mut world, Report::Failed(fault(FaultCode::NoSpace)));
     assert!(matches!(
         world.state.task(task).unwrap().phase,
         TaskPhase::Failed { .. }

@@ -1,13 +1,13 @@
 //! Snapshots of VMs: a tree, of which each volume has its own files.
 
 use crate::common::*;
-use api::ErrorCode;
 use api::ids::*;
 use api::snapshots::SnapshotState;
 use api::tasks::TaskPhase;
 use api::units::Mib;
 use api::vms::*;
 use api::volumes::VolumeUpdate;
+use api::{ErrorCode, FaultCode};
 use expect_test::expect;
 use hostd_state::records::access::Restrictions;
 use hostd_state::records::vms::changes::VmChange;
@@ -148,7 +148,7 @@ fn until_it_is_done_nothing_has_changed_and_a_failure_changes_nothing() {
     world.ok(start);
 
     let mut world = web();
-    let failed = world.with(Take, "a", Report::Failed(fault("no_space")));
+    let failed = world.with(Take, "a", Report::Failed(fault(FaultCode::NoSpace)));
     assert!(matches!(failed, TaskPhase::Failed { .. }));
     assert_eq!((world.tree(), world.chain()), (String::new(), vec![0]));
     // What may be there of the first attempt is nobody's.
@@ -162,10 +162,10 @@ fn until_it_is_done_nothing_has_changed_and_a_failure_changes_nothing() {
 fn a_failed_revert_is_counted_from_level_3() {
     let mut world = web();
     world.done(Take, "a");
-    world.with(Revert, "a", Report::Failed(fault("no_space")));
+    world.with(Revert, "a", Report::Failed(fault(FaultCode::NoSpace)));
     assert_eq!(world.vm(WEB).snapshots.reverts, 0);
     world.ok(raise());
-    world.with(Revert, "a", Report::Failed(fault("no_space")));
+    world.with(Revert, "a", Report::Failed(fault(FaultCode::NoSpace)));
     assert_eq!(world.vm(WEB).snapshots.reverts, 1);
 }
 
@@ -173,7 +173,7 @@ fn a_failed_revert_is_counted_from_level_3() {
 fn a_snapshot_that_is_half_deleted_can_only_be_deleted() {
     let mut world = web();
     world.done(Take, "a");
-    world.with(Delete, "a", Report::Failed(fault("no_space")));
+    world.with(Delete, "a", Report::Failed(fault(FaultCode::NoSpace)));
     assert_eq!(world.chain(), [1, 0]);
     let revert = world.snapshot(Revert, "a");
     let refused = world.refused(revert);

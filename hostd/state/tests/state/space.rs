@@ -1,6 +1,7 @@
 //! Space is checked before it is promised, and operations on running VMs and VMs with snapshots
 //! end cleanly whichever step fails.
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId, VolumeId};
 use api::migration::EvacuationMethod;
 use api::tasks::TaskPhase;
@@ -111,7 +112,7 @@ fn finish_work(world: &mut World, report: Report) -> String {
 }
 
 fn failure() -> Report {
-    Report::Failed(fault("io_error"))
+    Report::Failed(fault(FaultCode::parse("io_error")))
 }
 
 fn has_failed(world: &World, task: TaskId) -> bool {

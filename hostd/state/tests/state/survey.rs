@@ -104,7 +104,7 @@ fn outcome(world: &World) -> String {
     let mut words = vec![format!("{:?}", root.files.chain(root.files.head()))];
     let taken = world.vm(WEB).snapshots.taken.iter();
     words.extend(taken.map(|it| format!("{}@{}", it.name, it.disks[0].file)));
-    words.extend(root.condition.iter().map(|it| it.code.clone()));
+    words.extend(root.condition.iter().map(|it| it.code.to_string()));
     words.join(" ")
 }
 

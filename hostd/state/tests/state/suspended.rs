@@ -1,6 +1,7 @@
 //! VMs whose state goes to disk and that go on from there.
 
 use crate::common::*;
+use api::FaultCode;
 use api::ids::*;
 use api::tasks::TaskPhase;
 use api::units::Mib;
@@ -105,7 +106,7 @@ fn a_state_that_was_not_written_leaves_the_vm_running() {
     let mut world = World::with_web_running();
     let suspend = world.suspend(WEB);
     let task = world.ok(suspend).outcome.task.unwrap();
-    let report = VmReport::NotSuspended(fault("not_suspended"));
+    let report = VmReport::NotSuspended(fault(FaultCode::NotSuspended));
     world.ok(observed(WEB, 1, report));
     assert!(failed(&world, task));
     assert_eq!(world.vm(WEB).want(), Want::Up { generation: 1 });
@@ -114,7 +115,7 @@ fn a_state_that_was_not_written_leaves_the_vm_running() {
 #[test]
 fn a_vm_that_does_not_go_on_keeps_its_state() {
     for report in [
-        VmReport::LaunchFailed(fault("no_kvm")),
+        VmReport::LaunchFailed(fault(FaultCode::NoKvm)),
         VmReport::Ended(VmExit::VmmError {
             message: "the host lacks a feature".into(),
         }),
@@ -126,7 +127,7 @@ fn a_vm_that_does_not_go_on_keeps_its_state() {
         assert!(failed(&world, task));
         let vm = world.vm(WEB);
         assert_eq!((vm.phase, vm.on_disk), (VmPhase::Suspended, Some(1)));
-        assert_eq!(vm.condition.as_ref().unwrap().code, "not_resumed");
+        assert_eq!(vm.condition.as_ref().unwrap().code, FaultCode::NotResumed);
         let again = world.start(WEB);
         world.ok(again);
         assert_eq!(world.vm(WEB).on_disk, Some(1));

@@ -3,7 +3,7 @@
 use api::ids::TaskId;
 use api::tasks::{TaskKind, TaskPhase};
 use api::volumes::VolumePhase;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use hostd_state::{Command, Report};
 
 use crate::common::*;
@@ -49,7 +49,7 @@ fn a_task_keeps_the_code_of_its_worker_from_level_5() {
         world.ok(Command::LevelRaise { level });
         let create = world.volume_create(ROOT, "root", 64);
         let task = world.ok(create).outcome.task.unwrap();
-        let (volume, report) = (ROOT, Report::Failed(fault("no_space")));
+        let (volume, report) = (ROOT, Report::Failed(fault(FaultCode::NoSpace)));
         world.ok(Command::VolumeObserved { volume, report });
         let error = world.task_error(task);
         assert_eq!((error.code, error.reason.as_deref()), (code, reason));
@@ -59,7 +59,10 @@ fn a_task_keeps_the_code_of_its_worker_from_level_5() {
 #[test]
 fn a_cancelled_copy_of_an_image_is_deleted_unless_it_has_completed() {
     for (report, phase) in [
-        (Report::Failed(fault("wrong_phase")), VolumePhase::Deleting),
+        (
+            Report::Failed(fault(FaultCode::WrongPhase)),
+            VolumePhase::Deleting,
+        ),
         (Report::Ready, VolumePhase::Ready),
     ] {
         let (mut world, volume) = (World::furnished(), ROOT);

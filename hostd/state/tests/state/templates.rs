@@ -2,6 +2,7 @@
 
 mod windows;
 
+use api::FaultCode;
 use api::cloud_init::{CloudInit, CloudInitInterface};
 use api::ids::*;
 use api::images::ImagePhase;
@@ -400,7 +401,7 @@ fn a_running_vm_becomes_a_template_through_a_clone_that_is_then_deleted() {
         finish_snapshot_work(&mut world);
         assert!(world.state.awaits_clone(&capture));
         let report = match case {
-            "failed clone" => hostd_state::Report::Failed(fault("no_space")),
+            "failed clone" => hostd_state::Report::Failed(fault(FaultCode::NoSpace)),
             _ => hostd_state::Report::Ready,
         };
         world.ok(Command::VolumeObserved { volume, report });
@@ -415,7 +416,7 @@ fn a_running_vm_becomes_a_template_through_a_clone_that_is_then_deleted() {
             continue;
         }
         world.ok(match case {
-            "failed capture" => change(TemplateChange::Failed(fault("no_space"))),
+            "failed capture" => change(TemplateChange::Failed(fault(FaultCode::NoSpace))),
             _ => captured(),
         });
         assert_eq!(phase(&world) == TemplatePhase::Ready, case == "success");
@@ -438,7 +439,10 @@ fn a_template_cannot_be_deleted_while_its_clone_is_copied() {
     let host = template.capture.as_ref().unwrap().host;
     let task = template.capture.as_ref().unwrap().task;
     world.ok(Command::HostSilent { host });
-    assert_eq!(world.wait_of(task).unwrap().code, "host_unreachable");
+    assert_eq!(
+        world.wait_of(task).unwrap().code,
+        FaultCode::HostUnreachable
+    );
     assert_refused(
         &mut world,
         change(TemplateChange::Delete),
@@ -455,7 +459,7 @@ fn a_recovery_keeps_the_temporary_clone_and_names_it() {
     let clone = world.state.vms().find(|it| it.id != WEB).unwrap().clone();
     let (volume, report) = (
         clone.disks[0].volume,
-        hostd_state::Report::Failed(fault("io")),
+        hostd_state::Report::Failed(fault(FaultCode::parse("io"))),
     );
     world.ok(Command::VolumeObserved { volume, report });
     let clone = clone.name;

@@ -3,7 +3,6 @@
 mod kept;
 mod links;
 
-use api::ErrorCode;
 use api::events::{ChangeOp, Noun};
 use api::ids::*;
 use api::images::{ImageKind, ImagePhase};
@@ -12,6 +11,7 @@ use api::tasks::TaskPhase;
 use api::trash::{TrashRestore, TrashSettingsUpdate};
 use api::vms::*;
 use api::volumes::VolumePhase;
+use api::{ErrorCode, FaultCode};
 use expect_test::expect;
 use hostd_state::apply::command::storage::StorageChange;
 use hostd_state::apply::{invariants, snapshot};
@@ -350,7 +350,7 @@ fn a_failed_purge_returns_to_the_trash_and_is_repeated() {
     world.ok(Command::VmSnapshotObserved {
         vm: WEB,
         task: world.vm(WEB).snapshots.work.as_ref().unwrap().task,
-        report: Report::Failed(fault("storage_error")),
+        report: Report::Failed(fault(FaultCode::StorageError)),
         held: false,
     });
     assert_eq!(

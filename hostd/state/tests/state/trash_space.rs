@@ -1,12 +1,12 @@
 //! The space that the trash takes, and the removal of what holds trash.
 
-use api::ErrorCode;
 use api::ids::{PoolId, ProjectId, TaskId, VolumeId};
 use api::projects::ObjectKind;
 use api::tasks::TaskPhase;
 use api::units::Millis;
 use api::vms::{VmCreate, VmPhase};
 use api::volumes::VolumePhase;
+use api::{ErrorCode, FaultCode};
 use expect_test::expect;
 use hostd_state::apply::command::storage::StorageChange;
 use hostd_state::jobs::pool_evacuation::EvacuationChange;
@@ -265,7 +265,7 @@ fn the_trash_does_not_keep_a_pool_that_no_host_reaches() {
     let world = &mut world();
     trash(world, ObjectKind::Vm, WEB.0);
     for host in [HOST, BETA, GAMMA] {
-        let (pool, report) = (NAS, Report::Failed(fault("unavailable")));
+        let (pool, report) = (NAS, Report::Failed(fault(FaultCode::Unavailable)));
         world.ok(Command::PoolObserved { pool, host, report });
     }
     let (task, delete) = delete_pool(world);

@@ -1,10 +1,10 @@
 //! A revert keeps the state that it replaces. Restores are in `backups/undo.rs`.
 
-use api::ErrorCode;
 use api::ids::*;
 use api::snapshots::{SnapshotState, UNDO_POINTS_MAX};
 use api::tasks::TaskPhase;
 use api::vms::*;
+use api::{ErrorCode, FaultCode};
 use hostd_state::jobs::schedules::ScheduleChange;
 use hostd_state::records::Problem;
 use hostd_state::records::vms::snapshots::SnapshotAct::{Delete, Revert, Take};
@@ -157,7 +157,7 @@ fn a_failure_in_either_stage_keeps_the_present_data() {
         for _ in 0..stages_done {
             world.ok(report(&world, Report::Ready));
         }
-        world.ok(report(&world, Report::Failed(fault("no_space"))));
+        world.ok(report(&world, Report::Failed(fault(FaultCode::NoSpace))));
         let phase = &world.state.task(task).unwrap().phase;
         assert!(matches!(phase, TaskPhase::Failed { .. }));
         assert!(chain(&world, ROOT).ends_with(&[1, 0]));

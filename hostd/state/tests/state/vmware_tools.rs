@@ -51,7 +51,7 @@ fn condition(world: &World) -> Option<String> {
         .state
         .vm_view(world.vm(WEB))
         .condition
-        .map(|it| it.code)
+        .map(|it| it.code.to_string())
 }
 
 fn guestinfo(update: Value) -> Command {

@@ -1,5 +1,6 @@
 //! What tasks and VMs wait for.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::TaskId;
 use hostd_state::{Command, Report, VmReport};
@@ -31,7 +32,7 @@ fn a_shutdown_waits_for_the_guest_and_then_for_its_unreachable_host() {
     let stop = world.stop(WEB);
     let task = world.begin(stop);
     let wait = world.wait_of(task).unwrap();
-    assert_eq!(wait.code, "waits_for_guest");
+    assert_eq!(wait.code, FaultCode::WaitsForGuest);
     assert_eq!(Some(wait.since), world.vm(WEB).changing_since);
 
     world.ok(Command::HostSilent { host: HOST });
@@ -54,7 +55,7 @@ fn a_task_names_the_pool_that_its_host_cannot_reach() {
     let kill = world.kill(WEB);
     let task = world.begin(kill);
     assert_eq!(world.wait_of(task), None);
-    let (pool, host, report) = (NAS, HOST, Report::Failed(fault("pool_away")));
+    let (pool, host, report) = (NAS, HOST, Report::Failed(fault(FaultCode::PoolAway)));
     world.ok(Command::PoolObserved { pool, host, report });
     assert!(
         world
@@ -72,7 +73,11 @@ fn a_reported_wait_keeps_its_time_and_ends_with_progress() {
     let create = world.volume_create(ROOT, "root", 64);
     let task = world.begin(create);
     let mut report = |cause: &str| {
-        let why = Some(hostd_state::Fault::new("volume_in_use", cause, "wait"));
+        let why = Some(hostd_state::Fault::new(
+            FaultCode::VolumeInUse,
+            cause,
+            "wait",
+        ));
         world.ok(Command::TaskWaits { task, why });
         world.wait_of(task).unwrap()
     };

@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{HostId, VmId, VolumeId};
 use api::pools::{CephRbd, HostPaths, Iscsi, PoolKind, PoolStatus};
 use hostd_state::Fault;
@@ -25,7 +26,7 @@ use hostd_sys::fault;
 
 use self::shared_lun::cluster::{Cluster, Datastore};
 use crate::error::StorageError;
-use crate::file::shared::{AWAY, PoolPlan};
+use crate::file::shared::PoolPlan;
 use crate::{CopyPlan, Progress, VolumePlan};
 
 mod capabilities;
@@ -47,8 +48,6 @@ pub(crate) mod stub;
 pub use capabilities::{Chains, DeviceLayers, Extend, FillImage, NativeSnapshots, StateVolumes};
 pub use definitions::Definitions;
 
-/// The fault code of a pool whose first connection attempt is still running.
-pub const CONNECTING: &str = "pool_connecting";
 pub(crate) const MIB: u64 = 1 << 20;
 /// The name of the LVM tag or RBD metadata entry that holds a [`KeyLabel`]. A stored format.
 pub(crate) const KEY_LABEL: &str = "lqx.key";
@@ -425,21 +424,24 @@ impl From<DriverError> for Fault {
             Io(error) if error.kind() == io::ErrorKind::StorageFull => {
                 return Full("the pool is full".to_owned()).into();
             }
-            Unreachable(_) => (AWAY, "check the storage and the network"),
-            NotOwner(_) => (AWAY, "the host retries when it has quorum"),
-            Fenced => (AWAY, "the host rejoins automatically when it has quorum"),
+            Unreachable(_) => (FaultCode::PoolAway, "check the storage and the network"),
+            NotOwner(_) => (FaultCode::PoolAway, "the host retries when it has quorum"),
+            Fenced => (
+                FaultCode::PoolAway,
+                "the host rejoins automatically when it has quorum",
+            ),
             OtherCluster => (
-                "in_use",
+                FaultCode::InUse,
                 "delete the pool in that cluster; or power its hosts off and attach the datastore \
                  with `--take-over`",
             ),
             Watched { .. } => (
-                "in_use",
+                FaultCode::InUse,
                 "power off that cluster's hosts, wait 30 seconds, and add the pool again",
             ),
             LunNeedsConsent { wwid, .. } => {
                 return fault(
-                    "in_use",
+                    FaultCode::InUse,
                     cause,
                     &format!(
                         "to destroy that data, repeat the request with `--erase {wwid}`; to use a \
@@ -448,29 +450,35 @@ impl From<DriverError> for Fault {
                 );
             }
             Denied(_) => (
-                "pool_refused",
+                FaultCode::PoolRefused,
                 "check the user, its secret and its permissions on the server",
             ),
-            Unusable(_) => ("invalid", "check the pool's settings and its storage"),
+            Unusable(_) => (
+                FaultCode::Invalid,
+                "check the pool's settings and its storage",
+            ),
             NeedsConsent(disk) => {
                 return fault(
-                    "in_use",
+                    FaultCode::InUse,
                     cause,
                     &format!("to destroy that data, repeat the request with `--erase {disk}`"),
                 );
             }
             Degraded(_) => (
-                "not_ready",
+                FaultCode::NotReady,
                 "reconnect the failed disk, or replace it with `lqx pool replace-disk`",
             ),
-            Full(_) => ("no_space", "delete or move volumes, or delete snapshots"),
+            Full(_) => (
+                FaultCode::NoSpace,
+                "delete or move volumes, or delete snapshots",
+            ),
             DamagedLabel(_) => (
-                crate::keyring::WRONG_KEY,
+                FaultCode::WrongKey,
                 "restore the key label or the volume from a backup",
             ),
-            Unsupported(_) => ("pool_unsupported", "use another type of pool"),
+            Unsupported(_) => (FaultCode::PoolUnsupported, "use another type of pool"),
             Program { .. } | Output(_) | Io(_) => {
-                ("pool_error", "check the storage and the host's log")
+                (FaultCode::PoolError, "check the storage and the host's log")
             }
         };
         fault(code, cause, next)

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{ImageId, VolumeId};
 use api::units::Percent;
 use hostd_convert::export::{self as formats, Layer};
@@ -50,7 +51,7 @@ impl Disk {
         let scan = volumes.allocation_scan(volume);
         let unreadable = |error: io::Error| {
             let cause = format!("could not read the volume: {error}");
-            fault("storage_error", cause, "check the volume's storage")
+            fault(FaultCode::StorageError, cause, "check the volume's storage")
         };
         spawn_blocking(move || -> Result<Self, Fault> {
             let size = match overlays {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::VolumeId;
 use api::units::{Mib, Millis};
 use api::vms::{DiskBus, Firmware, NicModel, Os};
@@ -219,12 +220,12 @@ async fn an_export_and_a_writer_exclude_each_other() {
     let pool = Pool::new().await;
     let disk = open(&pool, (pool.volume, SIZE), &[0]).await;
     let refused = pool.files.open(pool.volume, false).await.unwrap_err();
-    assert_eq!(refused.code, "volume_in_use");
+    assert_eq!(refused.code, FaultCode::VolumeInUse);
     drop(disk);
     let _writer = pool.files.open(pool.volume, false).await.unwrap();
     let converter: Arc<dyn Converter> = Arc::new(OpenConverter);
     let disk = Disk::open(&pool.files, &converter, (pool.volume, SIZE), &[0], None);
-    assert_eq!(disk.await.unwrap_err().code, "volume_in_use");
+    assert_eq!(disk.await.unwrap_err().code, FaultCode::VolumeInUse);
 }
 
 #[tokio::test]

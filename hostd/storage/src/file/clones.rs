@@ -146,6 +146,7 @@ mod tests {
     use crate::file::FileVolumes;
     use crate::fixtures::{OpenConverter, qcow2_image};
     use crate::{Images, VolumePlan, Volumes, images::FileImages};
+    use api::FaultCode;
     use api::ids::VolumeId;
     use api::images::ImageFormat;
     use api::units::Percent;
@@ -237,13 +238,13 @@ mod tests {
         assert_eq!(pool.pool.list().await.unwrap(), []);
         // Not while anybody reads it.
         let busy = pool.pool.remove_base(image).await.unwrap_err();
-        assert_eq!((busy.code.as_str(), pool.bases()), ("volume_in_use", 1));
+        assert_eq!((busy.code, pool.bases()), (FaultCode::VolumeInUse, 1));
         drop(reader);
         pool.pool.remove_base(image).await.unwrap();
         pool.pool.remove_base(image).await.unwrap();
         assert_eq!(pool.bases(), 0);
         let gone = pool.pool.open_base(image).await.unwrap_err();
-        assert_eq!(gone.code, "storage_error");
+        assert_eq!(gone.code, FaultCode::StorageError);
     }
 
     #[tokio::test]
@@ -266,7 +267,7 @@ mod tests {
         // One writer, as with any volume.
         let writer = pool.pool.open(volume, false).await.unwrap();
         let busy = pool.pool.open(volume, true).await.unwrap_err();
-        assert_eq!(busy.code, "volume_in_use");
+        assert_eq!(busy.code, FaultCode::VolumeInUse);
         drop(writer);
         // Its file is an overlay: what reads images takes it for incomplete, and follows no name.
         let file = pool.pool.open(volume, true).await.unwrap();
@@ -291,14 +292,14 @@ mod tests {
         let mut bytes = qcow2_image(DISK, b"x");
         let good = pool.image(&bytes);
         let small = pool.make(good, packed, 20).await.unwrap_err();
-        assert_eq!(small.code, "image_too_large");
+        assert_eq!(small.code, FaultCode::ImageTooLarge);
         // The L2 table leads out of the file.
         bytes[4 << 16..][..2].copy_from_slice(&[0x80, 0xff]);
         let bad = pool.image(&bytes);
         let unusable = pool.make(bad, packed, 21).await.unwrap_err();
-        assert_eq!(unusable.code, "image_unusable");
+        assert_eq!(unusable.code, FaultCode::ImageUnusable);
         let absent = pool.make(ImageId::mint(), ImageFormat::Raw, 21).await;
-        assert_eq!(absent.unwrap_err().code, "storage_error");
+        assert_eq!(absent.unwrap_err().code, FaultCode::StorageError);
         assert_eq!(pool.bases(), 0);
         assert_eq!(pool.pool.list().await.unwrap(), []);
         let volumes = pool.path("volumes".into());

@@ -88,6 +88,7 @@ mod tests {
     use crate::convert::{ConvertError, Converter, Found};
     use crate::file::overlays::tests::{Pool, SIZE, open};
     use crate::{Overlays, Volumes};
+    use api::FaultCode;
     use api::ids::VolumeId;
     use api::units::Percent;
     use hostd_state::Fault;
@@ -151,7 +152,7 @@ mod tests {
             }
             let plan = plan(&pool, &[2, 1, 0], true);
             let busy = copy(files, &plan).await.unwrap_err();
-            assert_eq!(busy.code, "volume_in_use");
+            assert_eq!(busy.code, FaultCode::VolumeInUse);
             drop(locked);
             copy(files, &plan).await.unwrap();
             let copied = path(&pool, format!("{}.raw", plan.volume));
@@ -214,7 +215,7 @@ mod tests {
         let plan = plan(&pool, &[2, 1, 0], true);
         let cut_off = pool.files.clone().with_converter(Arc::new(CutOff));
         let failed = copy(&cut_off, &plan).await.unwrap_err();
-        assert_eq!(failed.code, "conversion_failed");
+        assert_eq!(failed.code, FaultCode::ConversionFailed);
         let here = || fs::read_dir(pool.data.path().join("volumes")).unwrap();
         assert_eq!(here().count(), 3, "nothing is left of it");
 

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{ImageId, VolumeId};
 use api::images::ImageFormat;
 use api::units::Percent;
@@ -61,7 +62,7 @@ async fn a_volume_is_filled_from_a_disk_in_the_archive() {
             .create(behind, watch::Sender::new(Percent(0)))
             .await
             .unwrap_err();
-        assert_eq!(fault.code, "image_unusable");
+        assert_eq!(fault.code, FaultCode::ImageUnusable);
     }
     drop(File::open(data.path()).unwrap());
 }

@@ -14,6 +14,7 @@ use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use api::FaultCode;
 use api::ids::{VmId, VolumeId};
 use hostd_state::Fault;
 use hostd_state::records::vms::snapshots::SnapshotAct;
@@ -73,7 +74,7 @@ pub trait Overlays: Send + Sync + 'static {
     ) -> impl Future<Output = Result<fs::File, Fault>> + Send {
         let cause = "this storage backend cannot delete the snapshots of a running VM";
         std::future::ready(Err(hostd_sys::fault(
-            "merge_failed",
+            FaultCode::MergeFailed,
             cause,
             "stop the VM first",
         )))
@@ -549,7 +550,7 @@ pub(crate) mod tests {
         let files = &pool.files;
         let process = files.open(pool.volume, false).await.unwrap();
         let busy = files.create_overlay(pool.overlay(1), 0, SIZE, false).await;
-        assert_eq!(busy.unwrap_err().code, "volume_in_use");
+        assert_eq!(busy.unwrap_err().code, FaultCode::VolumeInUse);
         drop(process);
         files
             .create_overlay(pool.overlay(1), 0, SIZE, false)
@@ -561,7 +562,7 @@ pub(crate) mod tests {
             files.remove_overlay(pool.overlay(1)).await,
             files.remove(pool.volume).await,
         ] {
-            assert_eq!(refused.unwrap_err().code, "volume_in_use");
+            assert_eq!(refused.unwrap_err().code, FaultCode::VolumeInUse);
         }
         drop(process);
     }

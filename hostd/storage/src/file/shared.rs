@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId};
 use api::pools::PoolKind;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -33,7 +34,6 @@ use tokio::time::{Instant, timeout};
 
 use crate::convert::Converter;
 use crate::convert_process::ConvertProcess;
-use crate::driver::CONNECTING;
 use crate::error::{StorageError, at};
 use crate::file::counter::{self, CounterPlan};
 use crate::file::nfs::{MountError, reads_zeroes};
@@ -59,8 +59,6 @@ const ASK_LIMIT: Duration = Duration::from_secs(20);
 /// How many calls may wait for a server at a time; others wait for them. The steps of VMs must
 /// leave threads for the probe.
 const THREADS_MAX: usize = 64;
-/// The fault's code when a pool can not be used now and will be again.
-pub const AWAY: &str = "pool_away";
 
 /// A pool that this host shall have.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,28 +110,34 @@ impl From<PoolError> for Fault {
     fn from(error: PoolError) -> Self {
         let (code, next) = match &error {
             PoolError::Mount(MountError::Refused { .. }) => (
-                "pool_refused",
+                FaultCode::PoolRefused,
                 "check that the server exports this path to this host over NFS 4.1 or later",
             ),
             PoolError::Mount(MountError::NoClient(_)) => {
-                ("pool_unsupported", "update or reinstall the host")
+                (FaultCode::PoolUnsupported, "update or reinstall the host")
             }
             PoolError::Mount(_) => (
-                "pool_unreachable",
+                FaultCode::PoolUnreachable,
                 "check the server and the network; the host retries automatically",
             ),
-            PoolError::ReadOnly(_) => ("pool_read_only", "export the path read-write to all hosts"),
+            PoolError::ReadOnly(_) => (
+                FaultCode::PoolReadOnly,
+                "export the path read-write to all hosts",
+            ),
             PoolError::Taken { .. } => (
-                "pool_taken",
+                FaultCode::PoolTaken,
                 "use a separate export for each pool; if the other pool no longer exists, delete this one and create it with `--former-id`",
             ),
-            PoolError::InUse => ("pool_taken", "power off its hosts; this host then retries"),
+            PoolError::InUse => (
+                FaultCode::PoolTaken,
+                "power off its hosts; this host then retries",
+            ),
             PoolError::Changed => (
-                "pool_changed",
+                FaultCode::PoolChanged,
                 "check that the server has mounted the exported disk; the export is not modified until then",
             ),
             PoolError::Storage(_) => (
-                "pool_error",
+                FaultCode::PoolError,
                 "check the server; the host retries automatically",
             ),
         };
@@ -368,7 +372,7 @@ impl SharedPool {
     /// Does something with its volumes that is soon done.
     ///
     /// # Errors
-    /// [`AWAY`] if it is not mounted or its server does not answer, or what came of the work.
+    /// `pool_away` if it is not mounted or its server does not answer, or what came of the work.
     pub async fn ask<R, F>(
         &self,
         work: impl FnOnce(FileVolumes) -> F + Send + 'static,
@@ -474,7 +478,7 @@ impl SharedPool {
 /// The server does not answer.
 fn silent() -> Fault {
     fault(
-        AWAY,
+        FaultCode::PoolAway,
         "the pool's server is not responding",
         "check the server and the network; pending operations resume when the server is back",
     )
@@ -483,7 +487,7 @@ fn silent() -> Fault {
 /// The first connection to a pool is still in progress. This is not a failure yet.
 pub(crate) fn connecting() -> Fault {
     fault(
-        CONNECTING,
+        FaultCode::PoolConnecting,
         "this host is still connecting to the pool",
         "try again shortly",
     )
@@ -491,7 +495,7 @@ pub(crate) fn connecting() -> Fault {
 
 fn not_there() -> Fault {
     fault(
-        AWAY,
+        FaultCode::PoolAway,
         "this host has not mounted the pool yet",
         "check the pool's condition; the host retries automatically",
     )
@@ -616,9 +620,9 @@ pub(crate) mod tests {
         // The pool's own threads have another clock.
         tokio::time::pause();
         let hangs = pool.ask(|_| std::future::pending::<Result<(), Fault>>());
-        assert_eq!(hangs.await.unwrap_err().code, AWAY);
+        assert_eq!(hangs.await.unwrap_err().code, FaultCode::PoolAway);
         let before = tokio::time::Instant::now();
-        assert_eq!(list(&pool).await.unwrap_err().code, AWAY);
+        assert_eq!(list(&pool).await.unwrap_err().code, FaultCode::PoolAway);
         assert_eq!(before.elapsed(), Duration::ZERO);
     }
 
@@ -663,9 +667,12 @@ pub(crate) mod tests {
         let mut pool = SharedPool::new(plan.pool, place(data.path())).unwrap();
         pool.mounts = Arc::new(SlowMounts(Mutex::new(allowed)));
         let code = async || pool.ensure(plan.clone()).await.unwrap_err().code;
-        assert_eq!([code().await, code().await], [CONNECTING; 2]);
+        assert_eq!(
+            [code().await, code().await],
+            [const { FaultCode::PoolConnecting }; 2]
+        );
         tokio::time::advance(FIRST_MOUNT_LIMIT).await;
-        assert_eq!(code().await, AWAY);
+        assert_eq!(code().await, FaultCode::PoolAway);
         drop(allow);
         tokio::time::resume();
         let mounted = async {
@@ -682,6 +689,6 @@ pub(crate) mod tests {
         let data = tempfile::tempdir().unwrap();
         let pool = SharedPool::new(PoolId::mint(), place(data.path())).unwrap();
         let asked = pool.ask(|files| async move { files.list().await }).await;
-        assert_eq!(asked.unwrap_err().code, AWAY);
+        assert_eq!(asked.unwrap_err().code, FaultCode::PoolAway);
     }
 }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::Source;
 use crate::fixtures::{OpenConverter, qcow2_image};
+use api::FaultCode;
 use api::images::ImageFormat;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use tokio::sync::watch;
@@ -77,10 +78,10 @@ async fn a_volume_grows_while_it_is_open_and_never_shrinks() {
     file.read_exact_at(&mut around, (1 << 20) - 4).unwrap();
     assert_eq!(&around, b"kept\0\0\0\0");
     let full = pool.grow(plan.volume, 1 << 60).await.unwrap_err();
-    assert_eq!(full.code, "no_space");
+    assert_eq!(full.code, FaultCode::NoSpace);
     assert_eq!(file.metadata().unwrap().len(), 3 << 20);
     let absent = pool.grow(VolumeId::mint(), 1 << 20).await.unwrap_err();
-    assert_eq!(absent.code, "storage_error");
+    assert_eq!(absent.code, FaultCode::StorageError);
 }
 
 #[test]
@@ -211,18 +212,26 @@ async fn a_qcow2_image_that_cannot_be_used_is_refused_in_words_and_leaves_nothin
         bytes
     };
     for (bytes, code, words) in [
-        (b"QFI\xfa".to_vec(), "image_unusable", "not a qcow2 image"),
-        (with(15, &[200]), "image_unusable", "backing file"),
-        (with(79, &[4]), "image_unusable", "external data file"),
-        (with(35, &[1]), "image_unusable", "encryption"),
-        (with(4, &[9]), "image_unusable", "version"),
+        (
+            b"QFI\xfa".to_vec(),
+            FaultCode::ImageUnusable,
+            "not a qcow2 image",
+        ),
+        (with(15, &[200]), FaultCode::ImageUnusable, "backing file"),
+        (
+            with(79, &[4]),
+            FaultCode::ImageUnusable,
+            "external data file",
+        ),
+        (with(35, &[1]), FaultCode::ImageUnusable, "encryption"),
+        (with(4, &[9]), FaultCode::ImageUnusable, "version"),
         // The L2 table leads out of the file: only seen on the way.
         (
             with(4 << 16, &[0x80, 0xff]),
-            "image_unusable",
+            FaultCode::ImageUnusable,
             "past the end",
         ),
-        (good.clone(), "image_too_large", "2 MiB"),
+        (good.clone(), FaultCode::ImageTooLarge, "2 MiB"),
     ] {
         let fault = pool
             .create(from_qcow2(&pool, 1 << 20, &bytes), progress())
@@ -231,7 +240,7 @@ async fn a_qcow2_image_that_cannot_be_used_is_refused_in_words_and_leaves_nothin
         // The size is looked at before the tables.
         let fault = match words {
             "past the end" => {
-                assert_eq!(fault.code, "image_too_large");
+                assert_eq!(fault.code, FaultCode::ImageTooLarge);
                 let again = from_qcow2(&pool, 2 << 20, &bytes);
                 pool.create(again, progress()).await.unwrap_err()
             }
@@ -250,7 +259,7 @@ async fn what_does_not_fit_is_refused_in_words_and_leaves_nothing() {
         .create(plan(1 << 60, None), progress())
         .await
         .unwrap_err();
-    assert_eq!(fault.code, "no_space");
+    assert_eq!(fault.code, FaultCode::NoSpace);
     let image = ImageId::mint();
     File::create(pool.image_path(image))
         .unwrap()
@@ -260,12 +269,12 @@ async fn what_does_not_fit_is_refused_in_words_and_leaves_nothing() {
         .create(plan(1 << 20, Some(image)), progress())
         .await
         .unwrap_err();
-    assert_eq!(fault.code, "image_too_large");
+    assert_eq!(fault.code, FaultCode::ImageTooLarge);
     let fault = pool
         .create(plan(1 << 20, Some(ImageId::mint())), progress())
         .await
         .unwrap_err();
-    assert_eq!(fault.code, "storage_error");
+    assert_eq!(fault.code, FaultCode::StorageError);
     assert_eq!(fs::read_dir(&pool.volumes).unwrap().count(), 0);
 }
 
@@ -280,24 +289,24 @@ async fn one_writer_or_many_readers() {
     );
     assert_eq!(
         pool.open(plan.volume, false).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     drop(readers);
     let writer = pool.open(plan.volume, false).await.unwrap();
     assert_eq!(
         pool.open(plan.volume, true).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     assert_eq!(
         pool.remove(plan.volume).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     // A copy of the descriptor, as the VM process has it, keeps the lock alive.
     let copy = writer.try_clone().unwrap();
     drop(writer);
     assert_eq!(
         pool.open(plan.volume, false).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     drop(copy);
     pool.open(plan.volume, false).await.unwrap();

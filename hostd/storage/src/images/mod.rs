@@ -21,7 +21,7 @@ use std::sync::Arc;
 use api::ids::{HostId, ImageId};
 use api::images::{ImageFormat, ImageKind};
 use api::units::Percent;
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
@@ -91,9 +91,13 @@ impl From<ReceiveError> for Fault {
         let code = match error {
             ReceiveError::Storage(error) => return error.into(),
             ReceiveError::Unusable(error) => return error.into(),
-            ReceiveError::Length { .. } | ReceiveError::Checksum { .. } => "checksum_mismatch",
-            ReceiveError::Interrupted(_) | ReceiveError::Offset { .. } => "upload_interrupted",
-            ReceiveError::Busy => "upload_in_progress",
+            ReceiveError::Length { .. } | ReceiveError::Checksum { .. } => {
+                FaultCode::ChecksumMismatch
+            }
+            ReceiveError::Interrupted(_) | ReceiveError::Offset { .. } => {
+                FaultCode::UploadInterrupted
+            }
+            ReceiveError::Busy => FaultCode::UploadInProgress,
         };
         fault(code, chain(&error), "upload it again")
     }
@@ -451,7 +455,7 @@ impl Images for FileImages {
     ) -> Result<(), Fault> {
         let failed = |cause: String| {
             let next = "check that host and the network; the copy is retried automatically";
-            fault("image_not_copied", cause, next)
+            fault(FaultCode::ImageNotCopied, cause, next)
         };
         let others = self.others.as_ref();
         let others = others.ok_or_else(|| failed("this host has no peers".to_owned()))?;
@@ -572,7 +576,7 @@ mod tests {
         let huge = send(&store, image, (1 << 60, HELLO), hello())
             .await
             .unwrap_err();
-        assert_eq!(Fault::from(huge).code, "no_space");
+        assert_eq!(Fault::from(huge).code, FaultCode::NoSpace);
         assert_eq!(fs::read_dir(&store.images).unwrap().count(), 0);
 
         send(&store, image, (11, &HELLO.to_uppercase()), hello())

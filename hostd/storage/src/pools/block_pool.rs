@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::{CephRbd, Iscsi, Medium, PoolKind, PoolPhase, PoolStatus};
 use api::volumes::VolumePhase;
@@ -21,9 +22,9 @@ use tokio::time::timeout;
 
 use crate::allocation::AllocationScan;
 use crate::driver::shared_lun::cluster::Cluster;
-use crate::driver::{self, CONNECTING, Claim, DriverError, Object, Ownership, PoolDriver};
+use crate::driver::{self, Claim, DriverError, Object, Ownership, PoolDriver};
 use crate::error::StorageError;
-use crate::file::shared::{AWAY, PoolPlan, SharedPool, connecting};
+use crate::file::shared::{PoolPlan, SharedPool, connecting};
 use crate::pools::datastore::Member;
 use crate::pools::{HostVolumes, Places};
 use crate::{Stored, locked};
@@ -301,7 +302,7 @@ impl BlockPool {
 
     pub(crate) fn check_health(&self) -> Result<(), Fault> {
         self.health.borrow().clone().map_err(|fault| Fault {
-            code: AWAY.to_owned(),
+            code: FaultCode::PoolAway,
             ..fault
         })?;
         match &self.datastore {
@@ -312,7 +313,7 @@ impl BlockPool {
 
     /// Whether no probe has ended since the driver was created or suspended.
     pub(super) fn is_connecting(&self) -> bool {
-        (self.health.borrow().as_ref()).is_err_and(|it| it.code == CONNECTING)
+        (self.health.borrow().as_ref()).is_err_and(|it| it.code == FaultCode::PoolConnecting)
     }
 
     /// Forgets the connection of a host that is fenced. Returns whether no call is running.
@@ -458,7 +459,10 @@ impl BlockPool {
         let mut health = self.health.subscribe();
         let _ = timeout(
             PATIENCE,
-            health.wait_for(|it| !it.as_ref().is_err_and(|it| it.code == CONNECTING)),
+            health.wait_for(|it| {
+                !it.as_ref()
+                    .is_err_and(|it| it.code == FaultCode::PoolConnecting)
+            }),
         )
         .await;
         self.health.borrow().clone()
@@ -480,7 +484,7 @@ impl BlockPool {
             Measurement::Skipped => None,
             Measurement::Required => Some(self.probe_step(limit, |it| it.status()).await?),
             Measurement::Optional => match on_thread(move || driver.status()).await {
-                Err(fault) if fault.code == AWAY => {
+                Err(fault) if fault.code == FaultCode::PoolAway => {
                     tracing::warn!(cause = fault.cause, "could not measure a pool's capacity");
                     None
                 }
@@ -581,7 +585,7 @@ impl BlockPool {
         }
     }
 
-    /// Fails with [`AWAY`] until the driver has disconnected.
+    /// Fails with `pool_away` until the driver has disconnected.
     async fn disconnect(&self) -> Result<(), Fault> {
         let mut running = self.disconnecting.lock().await;
         let (driver, probe) = (self.driver.clone(), self.next_probe.clone());
@@ -818,7 +822,10 @@ mod tests {
             has_started.await.unwrap();
             pool.health.send_modify(|health| *health = Err(hung()));
         };
-        assert_eq!(tokio::join!(call, outage).0.unwrap_err().code, AWAY);
+        assert_eq!(
+            tokio::join!(call, outage).0.unwrap_err().code,
+            FaultCode::PoolAway
+        );
 
         pool.health.send_modify(|health| *health = Ok(()));
         release.send(()).unwrap();
@@ -841,7 +848,7 @@ mod tests {
             pool.health.send_modify(|health| *health = Err(hung()));
         };
         let both = timeout(CALL_LIMIT / 2, futures_util::future::join(call, outage));
-        assert_eq!(both.await.unwrap().0.unwrap_err().code, AWAY);
-        assert_eq!(pool.list().await.unwrap_err().code, AWAY);
+        assert_eq!(both.await.unwrap().0.unwrap_err().code, FaultCode::PoolAway);
+        assert_eq!(pool.list().await.unwrap_err().code, FaultCode::PoolAway);
     }
 }

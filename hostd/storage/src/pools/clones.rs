@@ -250,6 +250,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::future::ready;
 
+    use api::FaultCode;
     use api::ids::{HostId, VmId};
     use api::units::Percent;
     use tempfile::TempDir;
@@ -346,7 +347,7 @@ mod tests {
         assert_eq!(kept.len(), 3);
         it.interrupt_copy().await;
 
-        let no_quorum = hostd_sys::fault("pool_away", "no quorum", "wait");
+        let no_quorum = hostd_sys::fault(FaultCode::PoolAway, "no quorum", "wait");
         it.sweep(Err(no_quorum)).await.unwrap_err();
         assert_eq!(it.stored().len(), 4);
         it.sweep(Ok(vec![running])).await.unwrap();

@@ -4,11 +4,11 @@
 //! With a wrong key, with none for ciphertext or with one for plaintext, every written sector reads
 //! as random bytes. A partition table or a superblock never does.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::pools::{PoolPhase, Reach};
 use hostd_state::Fault;
 use hostd_state::records::volumes::moves::MoveMark;
-use hostd_state::transitions::volumes::held::UNCONFIRMED;
 use hostd_sys::fault;
 
 use super::HostVolumes;
@@ -60,12 +60,12 @@ impl HostVolumes {
     async fn check_recovered_lun(&self, volume: VolumeId) -> Result<Option<Fault>, Fault> {
         match self.sample(volume).await {
             // A VM of the surviving host has used the LUN throughout.
-            Err(fault) if fault.code == "volume_in_use" => Ok(None),
+            Err(fault) if fault.code == FaultCode::VolumeInUse => Ok(None),
             Err(fault) => Err(fault),
             Ok(Contents::Random) => Ok(Some(unreadable())),
             Ok(Contents::Structured) => self.find_other_copy(volume).await,
             Ok(Contents::Blank) => Ok(Some(fault(
-                UNCONFIRMED,
+                FaultCode::VolumeUnconfirmed,
                 "the LUN is blank, so the former cluster may have moved or deleted the volume",
                 "if the volume was never formatted, run `lqx volume accept`",
             ))),
@@ -91,7 +91,7 @@ impl HostVolumes {
             if phase == PoolPhase::Failed {
                 let cause = format!("pool `{name}` is unavailable, and may have a newer copy");
                 let next = "unless the volume was moved there, run `lqx volume accept`";
-                return Ok(Some(fault(UNCONFIRMED, cause, next)));
+                return Ok(Some(fault(FaultCode::VolumeUnconfirmed, cause, next)));
             }
             let has_copy = self
                 .pool(Some(pool))?
@@ -156,7 +156,7 @@ fn classify(sector: &[u8]) -> Contents {
 
 fn unreadable() -> Fault {
     fault(
-        UNCONFIRMED,
+        FaultCode::VolumeUnconfirmed,
         "the LUN reads as random data, so the cluster may have the wrong key for it, or none",
         "delete the volume, which keeps the data, and import the LUN with the label that the newest \
          key file has for it, if any; if the guest wrote such data, run `lqx volume accept`",

@@ -4,6 +4,7 @@
 //! that was restored from a backup can have such a key, so the label of another key is never
 //! ignored or overwritten.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::pools::PoolKind;
 use api::volumes::VolumePhase;
@@ -13,11 +14,11 @@ use hostd_state::transitions::encryption::EncryptionChange;
 use hostd_sys::fault;
 use vmm::crypt::Key;
 
+use super::HostVolumes;
 use super::pool::{Pool, Wait};
 use super::stored_ids::moved;
-use super::{HostVolumes, VOLUME_CHANGED};
 use crate::driver::{DriverError, Object, PoolDriver};
-use crate::keyring::{Keyring, WRONG_KEY, label_of};
+use crate::keyring::{Keyring, label_of};
 
 #[cfg(test)]
 mod tests;
@@ -187,7 +188,7 @@ impl HostVolumes {
             return Ok(());
         }
         Err(fault(
-            WRONG_KEY,
+            FaultCode::WrongKey,
             format!("volume {volume} is encrypted with a key that the cluster does not expect"),
             "the data is untouched; restore a newer cluster backup, or decrypt it with its label",
         ))
@@ -267,7 +268,7 @@ impl HostVolumes {
         };
         if !copies.is_empty() {
             return Err(fault(
-                VOLUME_CHANGED,
+                FaultCode::VolumeChanged,
                 "the pool has two copies of the volume, from an unfinished change of its key",
                 "both copies are untouched; adopt one of those that `lqx pool findings` lists",
             ));

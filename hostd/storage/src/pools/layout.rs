@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::units::Bytes;
 use hostd_state::Fault;
@@ -14,8 +15,8 @@ use hostd_state::records::files::Files;
 use hostd_sys::fault;
 use vmm::disk::qcow2::Format;
 
+use super::HostVolumes;
 use super::pool::Wait;
-use super::{HostVolumes, VOLUME_CHANGED};
 use crate::Overlay;
 use crate::driver::{self, Chains, DriverError, PoolDriver};
 
@@ -59,7 +60,7 @@ impl Mismatch {
     fn fault(&self, volume: &dyn std::fmt::Display) -> Fault {
         let cause = format!("volume `{volume}` differs from the cluster's record: {self}");
         let next = "the data is untouched; power off the pool's VMs and run `lqx pool survey POOL`";
-        fault(VOLUME_CHANGED, cause, next)
+        fault(FaultCode::VolumeChanged, cause, next)
     }
 }
 
@@ -143,7 +144,7 @@ fn is_in_chain(unknown: &Layer, found: &[Layer], files: &Files) -> bool {
 }
 
 impl HostVolumes {
-    /// Fails with [`VOLUME_CHANGED`] if a volume's layers are not those that the state records.
+    /// Fails with `volume_changed` if a volume's layers are not those that the state records.
     pub(crate) async fn check_layout(
         &self,
         volume: VolumeId,
@@ -151,7 +152,7 @@ impl HostVolumes {
     ) -> Result<(), Fault> {
         // A host may have removed a layer, or finished a snapshot, since the pool was read.
         match self.compare_layout(volume, purpose).await {
-            Err(fault) if fault.code == VOLUME_CHANGED => {
+            Err(fault) if fault.code == FaultCode::VolumeChanged => {
                 self.compare_layout(volume, purpose).await
             }
             result => result,

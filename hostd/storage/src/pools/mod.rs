@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api::FaultCode;
 use api::ids::{PoolId, TaskId, VmId, VolumeId};
 use api::pools::{Fencing, HostPaths, Medium, PoolStatus};
 use hostd_state::records::space::Storage;
@@ -22,7 +23,7 @@ use self::pool::{Pool, Wait};
 use crate::allocation::AllocationScan;
 use crate::file::FileVolumes;
 use crate::file::counter::CounterPlan;
-use crate::file::shared::{AWAY, Place, PoolPlan, SharedPool};
+use crate::file::shared::{Place, PoolPlan, SharedPool};
 use crate::keyring::Keyring;
 use crate::locked;
 use crate::mounts::{KernelMounts, Mounts};
@@ -52,7 +53,6 @@ mod volumes;
 mod write_rates;
 
 pub use device_layers::GrowingDisk;
-pub use hostd_state::transitions::intents::VOLUME_CHANGED;
 pub use survey::Survey;
 
 /// The shared pools of a host.
@@ -137,7 +137,7 @@ pub trait Pools: Send + Sync + 'static {
     }
 
     /// Compares an unseen volume's key and stored ID with its pool, and returns the correction that
-    /// the state needs. Fails with [`VOLUME_CHANGED`] if the pool has the volume under both IDs.
+    /// the state needs. Fails with `volume_changed` if the pool has the volume under both IDs.
     fn find_key_change(
         &self,
         _volume: VolumeId,
@@ -241,7 +241,11 @@ pub trait Pools: Send + Sync + 'static {
         _progress: Progress,
     ) -> impl Future<Output = Result<Vec<File>, Fault>> + Send {
         let cause = "this storage backend cannot move volumes";
-        std::future::ready(Err(fault("move_failed", cause, "use another backend")))
+        std::future::ready(Err(fault(
+            FaultCode::MoveFailed,
+            cause,
+            "use another backend",
+        )))
     }
 
     /// Durably removes an obsolete copy from `pool`. Idempotent. Never removes the copy that the
@@ -339,7 +343,7 @@ impl HostVolumes {
         let known = self.shared().get(&pool).cloned();
         known.filter(|it| !self.has_moved(pool, it)).ok_or_else(|| {
             fault(
-                AWAY,
+                FaultCode::PoolAway,
                 "this host has not mounted the pool yet",
                 "check the pool's condition; the host retries automatically",
             )

@@ -253,6 +253,7 @@ fn copy(
 mod tests {
     use std::fs;
 
+    use api::FaultCode;
     use tokio::sync::watch;
 
     use super::*;
@@ -311,7 +312,7 @@ mod tests {
         let (progress, seen) = watch::channel(Percent(0));
         let copy = || host.copy_files(plan.clone(), progress.clone());
         let writer = host.own.open(files.volume, false).await.unwrap();
-        assert_eq!(copy().await.unwrap_err().code, "volume_in_use");
+        assert_eq!(copy().await.unwrap_err().code, FaultCode::VolumeInUse);
         drop(writer);
         let pool = host.work_in(to, Ok).await.unwrap();
         fs::write(&entries(&pool)[0].path, "an earlier attempt").unwrap();

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use api::FaultCode;
 use api::ids::{TaskId, VmId, VolumeId};
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Fault, State};
@@ -10,7 +11,6 @@ use tracing::warn;
 use super::pool::{Pool, Wait};
 use super::{HostVolumes, Store, layout, on};
 use crate::driver::{DriverError, Object, Snapshot};
-use crate::file::shared::AWAY;
 use crate::vm_state::Need;
 use crate::{Overlay, Overlays};
 
@@ -33,7 +33,7 @@ impl Overlays for HostVolumes {
         // One that can not be looked through keeps what it has until it can, and is no reason for another to do so.
         let found = found.into_iter().filter_map(|(pool, found)| match found {
             Ok(overlays) => Some(overlays),
-            Err(fault) if fault.code == AWAY => None,
+            Err(fault) if fault.code == FaultCode::PoolAway => None,
             Err(fault) => {
                 let pool = pool.map_or_else(|| "local storage".to_owned(), |id| id.to_string());
                 warn!(

@@ -4,18 +4,22 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::ids::VolumeId;
 use hostd_state::Fault;
 use hostd_state::records::encryption::alternate_id;
 use hostd_sys::fault;
 
 use super::{HostVolumes, Places};
-use crate::file::shared::AWAY;
 use crate::{Overlay, Stored};
 
 /// A move was committed during a call, which can be repeated.
 pub(super) fn moved() -> Fault {
-    fault(AWAY, "a volume was moved during the operation", "try again")
+    fault(
+        FaultCode::PoolAway,
+        "a volume was moved during the operation",
+        "try again",
+    )
 }
 
 impl dyn Places {

@@ -202,6 +202,7 @@ impl HostVolumes {
 
 #[cfg(test)]
 mod tests {
+    use api::FaultCode;
     use api::units::Percent;
 
     use crate::file::overlays::tests::{Pool, SIZE};
@@ -234,11 +235,11 @@ mod tests {
             pool.files.create(plan, Progress::new(Percent(0)))
         };
         let full = create().await.unwrap_err();
-        assert_eq!(full.code, "no_space");
+        assert_eq!(full.code, FaultCode::NoSpace);
         assert!(full.cause.contains("iB is required"), "{}", full.cause);
         pool.files.store_overcommit(200).unwrap();
         create().await.unwrap();
-        assert_eq!(create().await.unwrap_err().code, "no_space");
+        assert_eq!(create().await.unwrap_err().code, FaultCode::NoSpace);
         // Snapshots and uploads still find the free space of the overcommitted pool.
         assert!(pool.files.space().unwrap().left() > 0);
         pool.files.store_overcommit(100).unwrap();

@@ -3,6 +3,7 @@
 use super::*;
 use crate::file::shared::tests::mounted;
 use crate::{Overlays, VolumePlan, Volumes};
+use api::FaultCode;
 use api::ids::HostId;
 use api::pools::PoolKind;
 use api::units::Percent;
@@ -39,7 +40,7 @@ async fn a_volume_is_made_in_its_pool_and_nowhere_else_when_that_is_away() {
         volumes.create(plan, watch::Sender::new(Percent(0)))
     };
     make(here).await.unwrap();
-    assert_eq!(make(there).await.unwrap_err().code, AWAY);
+    assert_eq!(make(there).await.unwrap_err().code, FaultCode::PoolAway);
     let plan = PoolPlan {
         pool,
         kind: PoolKind::Nfs {
@@ -49,12 +50,18 @@ async fn a_volume_is_made_in_its_pool_and_nowhere_else_when_that_is_away() {
         founded: false,
     };
     let no_server = volumes.ensure_pool(plan).await.unwrap_err();
-    assert!(no_server.code.starts_with("pool_"), "{no_server:?}");
+    assert!(
+        no_server.code.as_str().starts_with("pool_"),
+        "{no_server:?}"
+    );
     assert_eq!(volumes.pools(), [pool]);
-    assert_eq!(make(there).await.unwrap_err().code, AWAY);
+    assert_eq!(make(there).await.unwrap_err().code, FaultCode::PoolAway);
     let listed = volumes.list().await.unwrap();
     assert_eq!(listed.iter().map(|v| v.id).collect::<Vec<_>>(), [here]);
-    assert_eq!(volumes.list_pool(pool).await.unwrap_err().code, AWAY);
+    assert_eq!(
+        volumes.list_pool(pool).await.unwrap_err().code,
+        FaultCode::PoolAway
+    );
 }
 
 #[tokio::test]
@@ -68,7 +75,10 @@ async fn a_vm_is_claimed_in_its_pool() {
     };
     let agreed = Arc::new(Agreed(BTreeMap::from([(VolumeId::mint(), pool)])));
     let volumes = HostVolumes::new(own.clone(), place, agreed);
-    assert_eq!(volumes.claim(vm, 7).await.unwrap_err().code, AWAY);
+    assert_eq!(
+        volumes.claim(vm, 7).await.unwrap_err().code,
+        FaultCode::PoolAway
+    );
     assert_eq!(volumes.claims().await.unwrap(), []);
     volumes.shared().insert(pool, mounted(data.path()));
     volumes.claim(vm, 7).await.unwrap();

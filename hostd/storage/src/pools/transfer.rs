@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
 use api::volumes::VolumePhase;
 use hostd_state::records::encryption::KeyOwner;
@@ -313,7 +314,7 @@ impl HostVolumes {
     async fn remove_private(&self, plan: &TransferPlan) -> Result<(), Fault> {
         if self.places.is_here(plan.vm) || plan.owners.contains(&self.place.host) {
             return Err(fault(
-                "vm_is_here",
+                FaultCode::VmIsHere,
                 "the VM's files cannot be replaced or removed on the host that owns the VM",
                 "check which host the VM is on, then retry",
             ));

@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::{FileExt, symlink};
 
+use api::FaultCode;
 use api::ids::PoolDiskId;
 use hostd_state::records::pools::replicated::{Desired, DiskPhase, DiskRecord};
 use hostd_state::transitions::pools::replicated::recovery::Label;
@@ -27,7 +28,7 @@ const OSD: &str = "osd";
 fn check_release(on_disk: u32, own: u32, is_on_trial: bool) -> Result<(), DiskError> {
     if own < on_disk {
         return Err(DiskError::Failed(fault(
-            "ceph_too_old",
+            FaultCode::CephTooOld,
             format!("its data needs Ceph {on_disk}, but this version has Ceph {own}"),
             "update the host again; the data is unchanged",
         )));
@@ -217,7 +218,7 @@ mod tests {
     #[test]
     fn an_older_ceph_never_opens_newer_data() {
         let refused = check_release(19, 18, false).unwrap_err();
-        assert!(matches!(refused, DiskError::Failed(it) if it.code == "ceph_too_old"));
+        assert!(matches!(refused, DiskError::Failed(it) if it.code == FaultCode::CephTooOld));
         assert!(matches!(
             check_release(18, 19, true),
             Err(DiskError::Waiting(_))

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use api::FaultCode;
 use api::ids::PoolDiskId;
 use boot_trust::luks::{LuksError, RecoveryKey, Volume};
 use hostd_sys::fault;
@@ -98,7 +99,7 @@ pub(super) fn open(disk: PoolDiskId, devices: &Devices, is_new: bool) -> Result<
         };
         opened.map_err(|error| match error {
             LuksError::WrongKey => DiskError::Failed(fault(
-                "disk_locked",
+                FaultCode::DiskLocked,
                 "it is encrypted, and this host's keys do not unlock it",
                 "run `lqx host unlock-disks` with the recovery key of its previous host",
             )),

@@ -13,6 +13,7 @@ use std::io;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, PoolDiskId};
 use hostd_state::Fault;
 use hostd_state::records::pools::replicated::{Desired, DiskRecord};
@@ -129,14 +130,18 @@ impl DiskError {
     /// The disk is broken for this reason.
     pub fn failed(cause: impl ToString) -> Self {
         let hint = "check the disk and the host's log; replace it with `lqx pool replace-disk`";
-        Self::Failed(hostd_sys::fault("disk_failed", cause.to_string(), hint))
+        Self::Failed(hostd_sys::fault(
+            FaultCode::DiskFailed,
+            cause.to_string(),
+            hint,
+        ))
     }
 
     /// The host does not have the disk.
     pub fn missing() -> Self {
         let hint = "reconnect the disk, or replace it with `lqx pool replace-disk`";
         Self::Failed(hostd_sys::fault(
-            "disk_missing",
+            FaultCode::DiskMissing,
             "the disk is missing",
             hint,
         ))

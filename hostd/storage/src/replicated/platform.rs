@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use api::FaultCode;
 use api::units::Mib;
 use hostd_state::records::pools::replicated::{DiskPhase, DiskRecord};
 use hostd_state::transitions::pools::replicated::recovery::{FoundDisk, Label};
@@ -129,7 +130,7 @@ fn claim(disk: &DiskRecord, label: &Label) -> Result<(), DiskError> {
     let is_resumed = has_label_of(&device, disk);
     if !is_resumed && !disk.erase && !disks::is_blank(&device)? {
         let hint = "repeat the request with consent to erase the disk";
-        let refusal = fault("consent_required", "it holds data", hint);
+        let refusal = fault(FaultCode::ConsentRequired, "it holds data", hint);
         return Err(DiskError::Failed(refusal));
     }
     // Another installation may have begun the attempt.

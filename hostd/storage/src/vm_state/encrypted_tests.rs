@@ -4,13 +4,14 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use api::FaultCode;
 use api::ids::VmId;
 use vmm::crypt::{CryptFile, Key};
 
 use super::tpm_format;
 use super::vm_key::VmHome;
 use crate::file::{FileVolumes, open_unlocked};
-use crate::keyring::{ClusterKey, KEY_UNAVAILABLE, Keyring, WRONG_KEY};
+use crate::keyring::{ClusterKey, Keyring};
 use crate::point_in_time::FirmwareState;
 
 const MARKER: &[u8] = b"a secret of the guest";
@@ -67,7 +68,10 @@ fn a_vm_that_is_encrypted_live_keeps_its_plain_files_until_the_next_start() {
     let running = (home.open_firmware(false).unwrap(), home.open_tpm().unwrap());
 
     set_key(&mut home, 1, &key);
-    assert_eq!(home.open_firmware(false).unwrap_err().code, "volume_in_use");
+    assert_eq!(
+        home.open_firmware(false).unwrap_err().code,
+        FaultCode::VolumeInUse
+    );
     assert_eq!(incoming_keys(&home), [None, None]);
     assert!(home.read_firmware(Some(false), true).unwrap() == plaintext());
     assert_eq!(files_with_marker(data.path()), 4);
@@ -106,16 +110,22 @@ fn the_label_follows_a_rotation_and_another_key_changes_nothing() {
     // A restored cluster state has no key for the VM, and then allocates a new one.
     let rotated = home.label.take();
     for _ in 0..2 {
-        assert_eq!(home.open_firmware(false).unwrap_err().code, KEY_UNAVAILABLE);
+        assert_eq!(
+            home.open_firmware(false).unwrap_err().code,
+            FaultCode::KeyUnavailable
+        );
         assert_eq!(home.refresh_label().unwrap(), rotated);
         set_key(&mut home, 1, &Key::generate().unwrap());
     }
     fs::remove_file(home.label_path()).unwrap();
-    assert_eq!(home.open_firmware(false).unwrap_err().code, WRONG_KEY);
-    assert_eq!(home.open_tpm().unwrap_err().code, WRONG_KEY);
+    assert_eq!(
+        home.open_firmware(false).unwrap_err().code,
+        FaultCode::WrongKey
+    );
+    assert_eq!(home.open_tpm().unwrap_err().code, FaultCode::WrongKey);
     assert!(!home.label_path().exists());
     fs::write(home.label_path(), "damaged").unwrap();
-    assert_eq!(home.refresh_label().unwrap_err().code, WRONG_KEY);
+    assert_eq!(home.refresh_label().unwrap_err().code, FaultCode::WrongKey);
 
     fs::remove_file(home.label_path()).unwrap();
     home.label = rotated;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{PoolId, VmId};
 use api::snapshots::SnapshotState;
 use api::vms::VmPhase;
@@ -160,7 +161,7 @@ impl HostVolumes {
             match stored.iter().find(|it| **it >= epoch).or(older) {
                 Some(other) if *other != epoch => {
                     return Err(fault(
-                        "volume_changed",
+                        FaultCode::VolumeChanged,
                         "the pool has another state of the VM than the cluster records",
                         "power off the pool's VMs and run `lqx pool survey POOL`",
                     ));

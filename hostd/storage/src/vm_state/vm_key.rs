@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use api::FaultCode;
 use api::ids::VmId;
 use hostd_state::Fault;
 use hostd_state::records::encryption::{KeyLabel, KeyOwner};
@@ -15,7 +16,7 @@ use super::Need;
 use super::firmware::write_or_remove;
 use super::firmware_state::read;
 use crate::file::FileVolumes;
-use crate::keyring::{KEY_UNAVAILABLE, Keyring, WRONG_KEY};
+use crate::keyring::Keyring;
 use crate::pools::HostVolumes;
 
 /// A VM's files in one pool, with what the replicated state says about them. Every call blocks.
@@ -81,7 +82,7 @@ impl VmHome {
     pub(crate) fn key(&self) -> Result<Option<Key>, Fault> {
         match self.stored_label()? {
             StoredLabel::OtherKey(_) => Err(fault(
-                KEY_UNAVAILABLE,
+                FaultCode::KeyUnavailable,
                 "the VM's files have a key that the cluster state does not have yet",
                 "the host adds the key, at the latest when the VM starts",
             )),
@@ -143,7 +144,7 @@ impl VmHome {
 
 pub(super) fn unreadable(path: &Path) -> Fault {
     fault(
-        WRONG_KEY,
+        FaultCode::WrongKey,
         format!(
             "`{}` is damaged, or does not match the VM's key",
             path.display()

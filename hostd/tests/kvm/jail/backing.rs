@@ -1,5 +1,6 @@
 //! VMs that are bound to parts of their host.
 
+use api::FaultCode;
 use api::backing::{Backing, HugePages};
 
 use super::renewal::{Bench, bench_at_home, bench_with};
@@ -130,5 +131,5 @@ async fn a_vm_whose_cpus_are_not_there_is_not_started() {
     let opened = OpenedVm::bare(kernel_in(&folder.path().join("kernel")));
     let supervisors = Supervisors::start(config).unwrap();
     let refused = supervisors.launch(plan, opened).await.unwrap_err();
-    assert_eq!(refused.code, "no_backing", "{refused:?}");
+    assert_eq!(refused.code, FaultCode::NoBacking, "{refused:?}");
 }

@@ -1,5 +1,7 @@
 //! Image conversion in its sandboxed process.
 
+use api::FaultCode;
+
 use super::*;
 
 /// An image of `size` bytes all of which are in the one cluster that it has.
@@ -147,7 +149,7 @@ async fn an_image_is_read_inside_the_walls_and_a_torn_volume_does_not_stay() {
     let child = tokio::task::spawn_blocking(stopped_child).await.unwrap();
     rustix::process::kill_process(child, rustix::process::Signal::KILL).unwrap();
     let fault = torn.await.unwrap().unwrap_err();
-    assert_eq!(fault.code, "conversion_failed");
+    assert_eq!(fault.code, FaultCode::ConversionFailed);
     assert!(fault.cause.contains("killed by signal 9"), "{fault:?}");
     assert_eq!(fs::read_dir(data.join("volumes")).unwrap().count(), 0);
 
@@ -243,12 +245,12 @@ async fn an_image_is_read_inside_the_walls_and_a_torn_volume_does_not_stay() {
     fs::write(&path, bytes).unwrap();
     assert_eq!(
         store.examine(image, look).await.unwrap_err().code,
-        "image_unusable"
+        FaultCode::ImageUnusable
     );
     let fault = pool
         .create(wanted(), watch::Sender::new(Percent(0)))
         .await
         .unwrap_err();
-    assert_eq!(fault.code, "image_unusable");
+    assert_eq!(fault.code, FaultCode::ImageUnusable);
     assert!(fault.cause.contains("backing file"), "{fault:?}");
 }

@@ -1,5 +1,6 @@
 //! A folder that VMs share: the real virtiofsd behind walls of its own, over a volume that its host has mounted.
 
+use api::FaultCode;
 use api::folders::{Folder, VolumeKind};
 
 use super::*;
@@ -126,7 +127,7 @@ async fn a_folder_is_served_behind_walls_to_several_vms_and_kept() {
     fs::write(files.join("much"), vec![1; 20 << 20]).unwrap();
     // Nobody takes it away under them.
     let busy = pool.remove(volume).await.unwrap_err();
-    assert_eq!(busy.code, "volume_in_use");
+    assert_eq!(busy.code, FaultCode::VolumeInUse);
 
     // Its death does not hurt the VM.
     let it = rustix::process::Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();

@@ -3,6 +3,7 @@
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use api::FaultCode;
 use hostd::storage::TpmState;
 use hostd::vms::cgroup::{Cgroups, Tuning};
 use hostd::vms::launch::VmFolder;
@@ -187,7 +188,7 @@ async fn a_vm_with_a_shared_disk_and_tpm_migrates_across_an_abort_and_daemon_res
     remove(&b, vm).await;
     assert_eq!(
         pool.open(volume, false).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     a.renew(vm).await.unwrap();
     assert_eq!(a.list()[0].failure, None);

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use api::FaultCode;
 use hostd::storage::TpmState;
 use hostd::vms::tpm::{self, TpmBirth};
 use rustix::process::{WaitId, WaitIdOptions};
@@ -93,7 +94,7 @@ async fn a_vms_tpm_is_walled_in_beside_it_and_lives_as_long() {
     // Nobody else uses its state, also when the daemon is gone, and the next one finds it again.
     supervisors.shutdown().await;
     drop(supervisors);
-    assert_eq!(pool.tpm(vm).await.unwrap_err().code, "volume_in_use");
+    assert_eq!(pool.tpm(vm).await.unwrap_err().code, FaultCode::VolumeInUse);
     let heir = Supervisors::start(config.clone()).unwrap();
     reaches(&heir, vm, |phase| *phase == Phase::Running).await;
     assert_eq!(heir.list()[0].failure, None);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use api::ErrorCode;
 use api::appliances::{ApplianceFirmware, VmImport};
 use api::client::Client;
 use api::images::{ImageCreate, ImageFormat, ImageKind, ImagePhase};
 use api::tasks::TaskPhase;
+use api::{ErrorCode, FaultCode};
 use hostd::fake::{DESCRIPTION, ova, qcow2_image, vmdk_image};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -155,7 +155,7 @@ async fn an_image_that_cannot_be_used_fails_with_its_reason_and_nothing_of_it_st
         let image = admin.image_get(name).await.unwrap();
         assert_eq!(image.phase, ImagePhase::Failed);
         let condition = image.condition.unwrap();
-        assert_eq!(condition.code, "image_unusable");
+        assert_eq!(condition.code, FaultCode::ImageUnusable);
         assert!(condition.cause.contains(words), "{condition:?}");
         let task = admin.task_get(create.task, None).await.unwrap();
         let TaskPhase::Failed { error } = task.phase else {

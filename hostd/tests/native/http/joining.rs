@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use api::ErrorCode;
 use api::client::Client;
 use api::failover::ReserveSet;
 use api::hosts::{HostPhase, Inventory, MaintenanceSet};
@@ -15,6 +14,7 @@ use api::joining::{
 use api::placement::{ClusterAddressSet, Placement, PlacementSet};
 use api::units::{Mib, Millis};
 use api::users::Secret;
+use api::{ErrorCode, FaultCode};
 use hostd::http::{HostNames, TlsIdentity};
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::hosts::Peer;
@@ -359,7 +359,7 @@ async fn a_machine_with_a_token_joins_by_itself_once_it_reaches_the_cluster() {
     };
     here.system_join(&wish(&to)).await.unwrap();
     let stuck = status(&machine, |status| status.condition.is_some()).await;
-    assert_eq!(stuck.condition.unwrap().code, "wrong_fingerprint");
+    assert_eq!(stuck.condition.unwrap().code, FaultCode::WrongFingerprint);
     assert!(admin.host_list().await.unwrap().items.len() == 1);
 
     here.system_join_cancel().await.unwrap();
@@ -368,7 +368,7 @@ async fn a_machine_with_a_token_joins_by_itself_once_it_reaches_the_cluster() {
     here.system_join(&wish(&to)).await.unwrap();
     // It is a member, and cannot come before it knows whom to listen to.
     let stuck = status(&machine, |status| status.condition.is_some()).await;
-    assert_eq!(stuck.condition.unwrap().code, "not_ready");
+    assert_eq!(stuck.condition.unwrap().code, FaultCode::NotReady);
     reachable(&cluster).await;
     machine.restart.cancelled().await;
     starts_anew_as_a_member_of(&cluster, &machine);
@@ -415,5 +415,5 @@ async fn a_machine_that_has_something_of_its_own_joins_nobody() {
     .await
     .unwrap();
     let stuck = status(&machine, |status| status.phase == JoinPhase::Asking).await;
-    assert_eq!(stuck.condition.unwrap().code, "not_empty");
+    assert_eq!(stuck.condition.unwrap().code, FaultCode::NotEmpty);
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use api::ErrorCode;
 use api::client::Client;
 use api::recovery::{BackupCreate, Recovery, RestoreHead};
 use api::users::{Role, Secret, SessionCreate};
 use api::vms::{BootSpec, DiskSpec, VmCreate, VmPhase};
 use api::volumes::VolumeCreate;
+use api::{ErrorCode, FaultCode};
 
 use super::lab::{Lab, PASSWORD, Wish};
 
@@ -101,7 +101,7 @@ async fn of_three_hosts_one_goes_on_alone_and_its_vms_never_notice() {
     assert_eq!((own.phase, own.generation), (VmPhase::Running, 1));
     let shared = admin.vm_get("shared").await.unwrap();
     assert_eq!(shared.phase, VmPhase::Failed);
-    assert_eq!(shared.condition.unwrap().code, "host_removed");
+    assert_eq!(shared.condition.unwrap().code, FaultCode::HostRemoved);
     assert_eq!(lab.launcher.launches(), launches, "nobody was started");
     let audit = admin.audit_list(None).await.unwrap().items;
     let recovered = audit.iter().find(|it| it.action == "system_recover");
@@ -178,7 +178,7 @@ async fn a_backup_brings_the_cluster_up_on_a_new_host_and_starts_nothing() {
     assert_eq!(Some(hosts[0].id), new.context.host);
     let web = admin.vm_get("web").await.unwrap();
     assert_eq!(web.phase, VmPhase::Failed);
-    assert_eq!(web.condition.unwrap().code, "host_removed");
+    assert_eq!(web.condition.unwrap().code, FaultCode::HostRemoved);
     assert_eq!(new.launcher.launches(), 0);
     starts(&admin, "web").await;
     let trail = admin.audit_list(None).await.unwrap().items;

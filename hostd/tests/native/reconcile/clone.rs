@@ -1,5 +1,6 @@
 //! VMs made of other VMs: copied once, whatever comes in between.
 
+use api::FaultCode;
 use api::units::Percent;
 use api::vms::VmClone;
 use hostd::reconcile::volumes::{self, Step};
@@ -36,7 +37,11 @@ impl World {
 }
 
 fn busy() -> Fault {
-    Fault::new("volume_in_use", "its last process is still going", "n")
+    Fault::new(
+        FaultCode::VolumeInUse,
+        "its last process is still going",
+        "n",
+    )
 }
 
 #[tokio::test]
@@ -91,7 +96,7 @@ async fn a_host_that_restarts_copies_anew_and_what_is_copied_waits_for_that() {
     assert_eq!((world.phase(), world.process()), (VmPhase::Starting, None));
     let condition = |state: &State| state.vm(vm).unwrap().condition.clone().unwrap();
     let why = world.agreed.read(condition);
-    assert_eq!(why.code, "being_cloned", "{why:?}");
+    assert_eq!(why.code, FaultCode::BeingCloned, "{why:?}");
 
     world.hands.volumes.fail(None);
     world.settle().await;

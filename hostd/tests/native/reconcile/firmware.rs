@@ -1,5 +1,7 @@
 //! VMs that have variables and a TPM of their own.
 
+use api::FaultCode;
+
 use super::*;
 
 #[tokio::test]
@@ -37,7 +39,7 @@ async fn a_vm_with_firmware_needs_no_image_and_what_is_its_own_goes_with_it() {
     world.settle().await;
     let condition = |state: &State| state.vm(vm).unwrap().condition.clone();
     let condition = world.agreed.read(condition).unwrap();
-    assert_eq!(condition.code, "tpm_failed");
+    assert_eq!(condition.code, FaultCode::TpmFailed);
     assert!(condition.cause.ends_with("the TPM process has exited"));
     let exit = Phase::Ended(VmExit::GuestPowerOff);
     world.hands.launcher.becomes(vm, exit);

@@ -7,7 +7,7 @@ use super::*;
 impl World {
     fn condition(&self) -> Option<String> {
         let condition = |state: &State| state.vm(self.vm)?.condition.clone();
-        Some(self.agreed.read(condition)?.code)
+        Some(self.agreed.read(condition)?.code.to_string())
     }
 }
 

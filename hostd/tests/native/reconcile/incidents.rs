@@ -25,7 +25,10 @@ fn report(world: &World, crash: Option<&str>, device: Option<&str>) {
 
 fn condition(world: &World) -> Option<(String, String)> {
     let read = |state: &State| state.vm(world.vm).unwrap().condition.clone();
-    world.agreed.read(read).map(|it| (it.code, it.cause))
+    world
+        .agreed
+        .read(read)
+        .map(|it| (it.code.to_string(), it.cause))
 }
 
 /// The kinds of the timeline's entries that contain `text`.

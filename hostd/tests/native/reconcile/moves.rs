@@ -1,5 +1,6 @@
 //! Volume moves, from a pool to local storage.
 
+use api::FaultCode;
 use api::volumes::VolumeMove;
 use hostd::storage::moves::Leftover;
 use hostd_state::transitions::moves::MoveReport;
@@ -64,7 +65,7 @@ async fn a_failed_or_cancelled_move_removes_only_the_new_copy() {
         let (world, pool, volume) = World::in_pool().await;
         let task = request(&world, volume, true).await;
         world.hands.volumes.hold_copies(cancelled);
-        let (code, cause, next) = ("io", "disk error", "retry");
+        let (code, cause, next) = (FaultCode::parse("io"), "disk error", "retry");
         world
             .hands
             .launcher

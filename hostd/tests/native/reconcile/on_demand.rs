@@ -6,6 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
+use api::FaultCode;
 use api::ids::{ImportPlanId, PoolId};
 use futures_util::future::BoxFuture;
 use hostd::fake::{FakeImages, FakeLauncher, FakeLinks};
@@ -41,7 +42,7 @@ impl BlockSource for Disk {
     fn read(&self, at: u64, len: usize, _: Urgency) -> BoxFuture<'_, Result<Vec<u8>, SourceError>> {
         Box::pin(async move {
             if at >= REACHABLE_BYTES && self.is_broken.load(SeqCst) {
-                let away = fault("source_unreachable", "no route", "wait");
+                let away = fault(FaultCode::SourceUnreachable, "no route", "wait");
                 return Err(SourceError::Temporary(away));
             }
             self.served_bytes.fetch_add(len as u64, SeqCst);
@@ -54,7 +55,8 @@ impl BlockSource for Disk {
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<(), SourceError>> {
-        let changed = SourceError::Permanent(fault("source_changed", "it ran", "roll back"));
+        let changed =
+            SourceError::Permanent(fault(FaultCode::SourceChanged, "it ran", "roll back"));
         let has_changed = self.has_changed.load(SeqCst);
         Box::pin(async move { if has_changed { Err(changed) } else { Ok(()) } })
     }
@@ -182,7 +184,7 @@ impl Bench {
 
     async fn has_problem(&self, code: &str) {
         let problem = |state: &State| self.copy(state).unwrap().problem;
-        let has_it = |state: &State| problem(state).is_some_and(|it| it.code == code);
+        let has_it = |state: &State| problem(state).is_some_and(|it| it.code.as_str() == code);
         self.world.agreed.until(has_it, PATIENCE).await;
     }
 
@@ -303,7 +305,7 @@ async fn the_daemon_does_not_write_while_a_removed_host_may_run_the_vm() {
     let bench = Bench::new().await;
     bench.disk.is_broken.store(false, SeqCst);
     let condition = api::condition::Condition {
-        code: "host_removed".to_owned(),
+        code: FaultCode::HostRemoved,
         cause: "its host may only be isolated".to_owned(),
         since: Millis::now(),
         next: "start the VM".to_owned(),

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use api::FaultCode;
 use api::appliances::ApplianceController;
 use api::ids::{ImportPlanId, ImportSourceId};
 use api::import_plans::{ImportMode, ImportPlanCreate, ImportPlanCutover, ImportSelection};
@@ -346,7 +347,7 @@ async fn passes_and_a_cutover_leave_a_sparse_and_sealed_copy() {
 async fn a_restarted_daemon_resumes_a_pass_only_if_its_files_are_the_same() {
     for (layout, cursor) in [(7, 8 << 20), (8, 0)] {
         // A permanent error that does not last halts nothing.
-        let error = PassError::Permanent(fault("source_disk", "CID mismatch", "retry"));
+        let error = PassError::Permanent(fault(FaultCode::SourceDisk, "CID mismatch", "retry"));
         let bench = Bench::new(Some((8 << 20, error))).await;
         let daemon = bench.daemon();
         bench.snapshot(&[(512, &[3; 512][..])]);
@@ -372,7 +373,7 @@ async fn the_tables_of_a_replaced_delta_cause_no_write() {
     bench.snapshot(&[]);
     assert!(bench.is_current_after_pass().await);
     let before = fs::read(bench.file()).unwrap();
-    let error = PassError::Temporary(fault("files_changed", "merged", "wait"));
+    let error = PassError::Temporary(fault(FaultCode::FilesChanged, "merged", "wait"));
     bench.model().check = Err(error);
     bench.snapshot(&[(512, &[3; 512][..])]);
     bench.until(|copy| copy.unwrap().problem.is_some()).await;
@@ -383,7 +384,7 @@ async fn the_tables_of_a_replaced_delta_cause_no_write() {
 
 #[tokio::test]
 async fn a_locked_disk_is_exported_and_a_locked_delta_is_postponed() {
-    let error = PassError::Locked(fault("source_locked", "the VM runs", "wait"));
+    let error = PassError::Locked(fault(FaultCode::SourceLocked, "the VM runs", "wait"));
     let bench = Bench::new(Some((0, error))).await;
     let _daemon = bench.daemon();
     bench.snapshot(&[]);

@@ -1,5 +1,6 @@
 //! PCI devices of the host come to a VM that runs, and go.
 
+use api::FaultCode;
 use api::pci::{PciAddress, PciDevice};
 
 use super::*;
@@ -54,7 +55,7 @@ async fn a_pci_device_comes_to_a_vm_that_runs_and_goes_again() {
     let is_it = |device: &&vmm::control::Device| device.id == "0000:03:00.0";
     assert!(there.iter().find(is_it).is_some_and(|it| it.removable));
 
-    launcher.fail(Some(Fault::new("guest_silent", "no", "again")));
+    launcher.fail(Some(Fault::new(FaultCode::GuestSilent, "no", "again")));
     let task = change(remove());
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));

@@ -2,11 +2,10 @@
 
 use super::*;
 
+use api::FaultCode;
 use api::ids::PoolId;
 use api::pools::{PoolCreate, PoolKind, PoolPhase};
 use hostd::reconcile::{HostBackends, Reconcilers};
-use hostd::storage::error::LOCKED;
-use hostd::storage::shared::AWAY;
 use hostd::storage::{Overlay, Overlays};
 
 impl World {
@@ -58,7 +57,7 @@ impl World {
 #[tokio::test]
 async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
     let (world, pool, volume) = World::in_pool().await;
-    let away = Fault::new(AWAY, "no answer", "n");
+    let away = Fault::new(FaultCode::PoolAway, "no answer", "n");
     world.hands.volumes.away(Some(away));
     let task = world.start();
     world.settle().await;
@@ -69,7 +68,7 @@ async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
         let vm = state.vm(world.vm).unwrap();
         (vm.condition.clone(), state.volume(volume).unwrap().phase)
     });
-    assert_eq!(why.unwrap().code, AWAY);
+    assert_eq!(why.unwrap().code, FaultCode::PoolAway);
     assert_eq!(phase, VolumePhase::Ready);
     assert_eq!(world.hands.volumes.claims().await.unwrap(), []);
 
@@ -84,7 +83,7 @@ async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
 async fn a_vm_whose_volume_is_locked_is_claimed_and_the_claim_goes_with_it() {
     let (world, ..) = World::in_pool().await;
     let (vm, volumes) = (world.vm, &world.hands.volumes);
-    let locked = Fault::new(LOCKED, "another host has it", "n");
+    let locked = Fault::new(FaultCode::VolumeLocked, "another host has it", "n");
     volumes.away(Some(locked));
     world.start();
     world.settle().await;
@@ -228,7 +227,11 @@ async fn stays_until(fault: impl FnOnce(&World)) {
     world.start();
     world.settle().await;
     volumes.set_vms_with_io(vec![vm]);
-    volumes.away(Some(hostd::vms::fault(AWAY, "no answer", "wait")));
+    volumes.away(Some(hostd::vms::fault(
+        FaultCode::PoolAway,
+        "no answer",
+        "wait",
+    )));
     let hands = HostBackends::new(
         world.hands.launcher.clone(),
         volumes.clone(),

@@ -1,5 +1,6 @@
 //! Many VMs that come to a host at once.
 
+use api::FaultCode;
 use api::failover::RestartPriority;
 use hostd::reconcile::{HostBackends, Reconcilers};
 use hostd_network::Links as _;
@@ -152,7 +153,7 @@ async fn unrelated_changes_neither_probe_a_pool_nor_list_the_images() {
     let reconcilers = world.spawn();
     sleep(Duration::from_millis(500)).await;
     world.hands.images.remove(world.kernel).await.unwrap();
-    let away = hostd_sys::fault("pool_away", "no answer", "wait");
+    let away = hostd_sys::fault(FaultCode::PoolAway, "no answer", "wait");
     world.hands.volumes.away(Some(away));
     let noticed = |state: &State| {
         [
@@ -304,7 +305,7 @@ async fn a_failover_opens_the_disks_together_and_says_what_it_waits_for() {
     world.hands.volumes.delay_opens(OPEN);
     let code = |state: &State| Some(state.vm(vm)?.condition.as_ref()?.code.clone());
     let (began, reconcilers) = (tokio::time::Instant::now(), world.spawn());
-    let is_explained = |state: &State| code(state).as_deref() == Some("pool_connecting");
+    let is_explained = |state: &State| code(state) == Some(FaultCode::PoolConnecting);
     world.agreed.until(is_explained, OPEN).await;
     reach(&world, &[vm], VmPhase::Running, OPEN * 5).await;
     assert!(began.elapsed() < OPEN * 2, "{:?}", began.elapsed());
@@ -328,12 +329,12 @@ async fn a_vm_that_is_killed_during_its_launch_stops_only_without_a_process() {
 #[tokio::test(start_paused = true)]
 async fn vms_that_wait_for_their_storage_do_not_keep_all_slots() {
     let (world, vms) = with_slow_disks(20).await;
-    let away = hostd_sys::fault("pool_away", "no answer", "wait");
+    let away = hostd_sys::fault(FaultCode::PoolAway, "no answer", "wait");
     world.hands.volumes.away(Some(away));
     let reconcilers = world.spawn();
     let were_tried = |state: &State| {
         let mut conditions = vms.iter().map(|vm| state.vm(*vm)?.condition.as_ref());
-        conditions.all(|it| it.is_some_and(|it| it.code == "pool_away"))
+        conditions.all(|it| it.is_some_and(|it| it.code == FaultCode::PoolAway))
     };
     world.agreed.until(were_tried, OPEN * 3).await;
     world.hands.volumes.away(None);

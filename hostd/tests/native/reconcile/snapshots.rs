@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use hostd::reconcile::snapshots::Change;
 use hostd::storage::{Overlay, Overlays};
 use hostd_state::records::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
@@ -87,7 +88,11 @@ async fn what_was_begun_when_the_host_went_down_is_done_by_the_next_round() {
 async fn a_vm_does_not_start_while_its_disks_change() {
     let world = World::new();
     world.settle().await;
-    let busy = Fault::new("volume_in_use", "its last process is still going", "n");
+    let busy = Fault::new(
+        FaultCode::VolumeInUse,
+        "its last process is still going",
+        "n",
+    );
     world.hands.volumes.fail(Some(busy));
     let task = world.ask(Take, "a");
     world.start();
@@ -123,7 +128,7 @@ async fn a_vm_whose_memory_was_kept_goes_on_from_there_again_and_again() {
         assert!(world.hands.launcher.goes_on(world.vm), "it booted");
     }
 
-    let full = Fault::new("not_suspended", "no space left", "n");
+    let full = Fault::new(FaultCode::NotSuspended, "no space left", "n");
     world.hands.launcher.fail(Some(full));
     let task = world.ask_with(Take, "b", true);
     world.settle().await;
@@ -135,7 +140,7 @@ async fn a_vm_whose_memory_was_kept_goes_on_from_there_again_and_again() {
 async fn a_snapshot_that_fails_leaves_nothing_and_the_vm_as_it_was() {
     let world = World::new();
     world.settle().await;
-    let full = Fault::new("no_space", "no space left", "n");
+    let full = Fault::new(FaultCode::NoSpace, "no space left", "n");
     world.hands.volumes.fail(Some(full.clone()));
     let task = world.ask(Take, "a");
     world.settle().await;
@@ -233,7 +238,7 @@ async fn whatever_is_done_and_cut_off_every_state_reads_as_it_did() {
                     assert_eq!(read(&contents, &volume.chain(volume.head())), now);
                 }
                 let fails = is_requested && roll(5) == 0;
-                let full = Fault::new("no_space", "no space left", "n");
+                let full = Fault::new(FaultCode::NoSpace, "no space left", "n");
                 world.agreed.apply(Command::VmSnapshotObserved {
                     vm: world.vm,
                     task: work.task,
@@ -290,10 +295,11 @@ async fn a_failed_online_deletion_keeps_the_files_and_can_be_repeated() {
         world.settle().await;
         (world.task(task), world.overlays().await)
     };
-    world
-        .hands
-        .launcher
-        .fail(Some(hostd::vms::fault("full", "no space", "")));
+    world.hands.launcher.fail(Some(hostd::vms::fault(
+        FaultCode::parse("full"),
+        "no space",
+        "",
+    )));
     let (phase, overlays) = delete("a").await;
     assert!(matches!(phase, TaskPhase::Failed { .. }), "{phase:?}");
     assert_eq!(overlays, [1, 2]);

@@ -1,5 +1,7 @@
 //! VMs whose state goes to disk and back.
 
+use api::FaultCode;
+
 use super::*;
 
 impl World {
@@ -50,7 +52,7 @@ async fn a_suspended_vm_has_a_file_and_no_process_and_goes_on_from_it_once() {
 #[tokio::test]
 async fn a_state_that_cannot_be_written_leaves_the_vm_running_and_says_why() {
     let world = World::running().await;
-    let full = Fault::new("not_suspended", "no space left", "n");
+    let full = Fault::new(FaultCode::NotSuspended, "no space left", "n");
     world.hands.launcher.fail(Some(full));
     let task = world.suspend();
     world.settle().await;

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use api::FaultCode;
 use hostd_state::Fault;
 use hostd_sys::fault;
 use hostd_sys::report::chain;
@@ -56,22 +57,22 @@ impl From<LaunchError> for Fault {
     fn from(error: LaunchError) -> Self {
         let (code, next) = match &error {
             LaunchError::Kvm { .. } => (
-                "no_kvm",
+                FaultCode::NoKvm,
                 "enable virtualization in the host's firmware settings, then start the VM again",
             ),
             LaunchError::Passthrough(_) => (
-                "no_pci_device",
+                FaultCode::NoPciDevice,
                 "check which host devices are available for passthrough, then start the VM again",
             ),
             LaunchError::Backing(_) => (
-                "no_backing",
+                FaultCode::NoBacking,
                 "change the VM's `backing` to match the host's CPUs, then start the VM again",
             ),
             LaunchError::Cgroup(_)
             | LaunchError::Tpm(_)
             | LaunchError::Folder { .. }
             | LaunchError::Host { .. } => (
-                "launch_failed",
+                FaultCode::LaunchFailed,
                 "check the host's log, then start the VM again",
             ),
         };

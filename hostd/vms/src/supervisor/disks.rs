@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::{ImageId, VolumeId};
 use hostd_state::Fault;
 use hostd_sys::report::chain;
@@ -42,7 +43,7 @@ impl VmHandle {
         let disk = disk_id(volume);
         let answer = self.call(Operation::ResizeDisk { disk, bytes }, &[], ASK_TIMEOUT);
         let next = "resize the volume again, or restart the VM to apply the new size";
-        let failed = |error: ControlError| fault("disk_not_grown", chain(&error), next);
+        let failed = |error: ControlError| fault(FaultCode::DiskNotGrown, chain(&error), next);
         answer.await.map(drop).map_err(failed)
     }
 
@@ -77,7 +78,7 @@ impl VmHandle {
         );
         let answer = self.call(Operation::MergeDisk { disk, step }, &fds, STEP_WITHIN);
         let next = "check the host's log, then delete the snapshot again";
-        let failed = |error| step_fault(error, "merge_failed", next);
+        let failed = |error| step_fault(error, FaultCode::MergeFailed, next);
         answer.await.map(response).map_err(failed)
     }
 
@@ -90,7 +91,7 @@ impl VmHandle {
         let (inserted, fds) = (file.is_some(), Vec::from_iter(file.iter().map(AsFd::as_fd)));
         let change = Operation::ChangeMedium { drive, inserted };
         let answer = self.call(change, &fds, ASK_TIMEOUT).await;
-        answer.map_err(|error| fault("medium_not_changed", chain(&error), RETRIED))?;
+        answer.map_err(|error| fault(FaultCode::MediumNotChanged, chain(&error), RETRIED))?;
         let recorded = self.shared.with(self.vm, |entry| {
             *entry.process.media.get_mut(usize::from(drive))? = image;
             Some(self.folder.set_process(&entry.process))
@@ -134,8 +135,10 @@ impl VmHandle {
         let next = "wait for the VM's current operation, then try again";
         match taken {
             Ok(_) => Ok(VmResponse::Quiesced(freeze == Freeze::Held)),
-            Err(ControlError::Refused(refusal)) => Err(refused(&refusal, "not_taken", next)),
-            Err(error) => Err(fault("vm_silent", chain(&error), next)),
+            Err(ControlError::Refused(refusal)) => {
+                Err(refused(&refusal, FaultCode::NotTaken, next))
+            }
+            Err(error) => Err(fault(FaultCode::VmSilent, chain(&error), next)),
         }
     }
 
@@ -160,5 +163,5 @@ impl VmHandle {
 
 pub(super) fn move_fault(error: impl Into<ControlError>) -> Fault {
     let next = "check the host's log, then repeat the move";
-    step_fault(error.into(), "move_failed", next)
+    step_fault(error.into(), FaultCode::MoveFailed, next)
 }

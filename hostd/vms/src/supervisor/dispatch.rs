@@ -187,16 +187,21 @@ pub(super) fn response(answer: Answer) -> VmResponse {
 
 #[cfg(test)]
 mod tests {
+    use api::FaultCode;
+
     use super::*;
 
     #[test]
     fn an_answer_of_the_wrong_kind_counts_as_no_answer() {
         let devices = || response(Answer::Devices { devices: vec![] });
         assert_eq!(devices().devices(), Ok(vec![]));
-        assert_eq!(devices().merge_state().unwrap_err().code, "vm_silent");
+        assert_eq!(
+            devices().merge_state().unwrap_err().code,
+            FaultCode::VmSilent
+        );
         assert_eq!(
             response(Answer::Done).devices().unwrap_err().code,
-            "vm_silent"
+            FaultCode::VmSilent
         );
     }
 

@@ -3,6 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
 
+use api::FaultCode;
 use api::ids::VmId;
 use hostd_state::Fault;
 use hostd_storage::{FirmwareFiles, TpmState};
@@ -22,7 +23,7 @@ impl VmHandle {
         let answer = answer.map(drop).map_err(move_fault);
         match &answer {
             Ok(()) => end_tpm(self.vm, &self.folder).await,
-            Err(fault) if fault.code == "vm_silent" => {}
+            Err(fault) if fault.code == FaultCode::VmSilent => {}
             Err(_) => fs::remove_file(self.folder.firmware_closed()).map_err(move_fault)?,
         }
         answer

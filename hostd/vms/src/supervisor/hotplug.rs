@@ -5,6 +5,7 @@ use std::iter;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{TaskId, VolumeId};
 use api::limits::RateLimits;
 use api::pci::PciAddress;
@@ -224,5 +225,5 @@ impl VmHandle {
 
 fn not_raised(error: impl std::error::Error + 'static) -> Fault {
     let next = "check the host's log, or stop the VM first";
-    fault("memory_limit_not_raised", chain(&error), next)
+    fault(FaultCode::MemoryLimitNotRaised, chain(&error), next)
 }

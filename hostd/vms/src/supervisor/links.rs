@@ -34,6 +34,7 @@ pub(super) async fn update_nic(control: &Path, nic: &PlannedNic) -> Result<Answe
 
 #[cfg(test)]
 mod tests {
+    use api::FaultCode;
     use api::ids::NetworkId;
     use serde_json::{Value, json};
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -96,6 +97,6 @@ mod tests {
         let Err(ControlError::Refused(refusal)) = update(&nic(true), true).await.0 else {
             panic!("the disconnect was not refused");
         };
-        assert_eq!(outdated(&refusal).unwrap().code, "vmm_outdated");
+        assert_eq!(outdated(&refusal).unwrap().code, FaultCode::VmmOutdated);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use api::FaultCode;
 use api::ids::VmId;
 use api::vms::VmExit;
 use hostd_state::Fault;
@@ -126,17 +127,21 @@ impl Supervisors {
             Ok(_) => Ok(()),
             Err(ControlError::Refused(refusal)) => Err(match refusal.code {
                 RefusalCode::Unsavable => fault(
-                    "not_migratable",
+                    FaultCode::NotMigratable,
                     shortened(&refusal.message),
                     "detach the device, then retry",
                 ),
                 _ => fault(
-                    "migration_refused",
+                    FaultCode::MigrationRefused,
                     shortened(&refusal.message),
                     "remove the cause, then retry",
                 ),
             }),
-            Err(error) => Err(fault("vm_silent", chain(&error), "retry the operation")),
+            Err(error) => Err(fault(
+                FaultCode::VmSilent,
+                chain(&error),
+                "retry the operation",
+            )),
         }
     }
 }
@@ -164,7 +169,7 @@ impl Migrator for Supervisors {
             None => {
                 let cause = "the VM is not running, or another operation is in progress";
                 return Err(fault(
-                    "migration_refused",
+                    FaultCode::MigrationRefused,
                     cause,
                     "retry when the VM is running and idle",
                 ));
@@ -192,7 +197,7 @@ impl Migrator for Supervisors {
         });
         request
             .await
-            .map_err(|error| fault("vm_silent", chain(&error), "retry the operation"))?
+            .map_err(|error| fault(FaultCode::VmSilent, chain(&error), "retry the operation"))?
     }
 
     async fn receive(

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use api::FaultCode;
 use hostd_state::Fault;
 use hostd_sys::tasks::{spawn, spawn_blocking};
 use tokio::sync::{mpsc, watch};
@@ -72,7 +73,7 @@ impl Supervisors {
         let _starting = self.shared.starting.lock().await;
         if self.shared.vms().contains_key(&plan.vm) {
             return Err(fault(
-                "still_there",
+                FaultCode::StillThere,
                 "the VM's previous process has not been cleaned up yet",
                 "the host retries automatically",
             ));

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Error, Result, ensure};
+use api::FaultCode;
 use api::pools::{PathState, PoolPhase};
 use testbed::block_servers::BlockServer;
 use testbed::expect::{eventually, secs};
@@ -80,7 +81,7 @@ fn ceph_fails_a_vm_over_only_when_its_io_stops() -> Result<()> {
         nft(NO_LOGINS)(trial.lab, home)?;
         eventually("the host's probe fails", secs(180), async || {
             let condition = api.vm_get(VM).await?.condition;
-            Ok(condition.filter(|it| it.code == "pool_away"))
+            Ok(condition.filter(|it| it.code == FaultCode::PoolAway))
         })
         .await?;
         // A host gives its VMs up after a minute.

@@ -86,7 +86,11 @@ impl Site {
     }
 
     async fn has_condition(&self, name: &str, code: &str) -> Result<Vm> {
-        let has = |vm: &Vm| vm.condition.as_ref().is_some_and(|it| it.code == code);
+        let has = |vm: &Vm| {
+            vm.condition
+                .as_ref()
+                .is_some_and(|it| it.code.as_str() == code)
+        };
         self.until(name, &format!("has the condition {code}"), has)
             .await
     }

@@ -4,6 +4,7 @@ use std::io::Cursor;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use api::FaultCode;
 use api::client::Client;
 use api::cluster_update::{ClusterUpdatePhase, ClusterUpdateStart};
 use image::keys::Keys;
@@ -98,7 +99,7 @@ pub async fn distribute(api: &Client, file: Vec<u8>, live: bool) -> Result<Strin
 async fn is_suspended(api: &Client) -> Result<bool> {
     let hosts = api.host_list().await?.items;
     let mut conditions = hosts.into_iter().filter_map(|host| host.condition);
-    Ok(conditions.any(|it| it.code == "failover_suspended"))
+    Ok(conditions.any(|it| it.code == FaultCode::FailoverSuspended))
 }
 
 /// Returns whether a host's failover was suspended meanwhile.

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use api::FaultCode;
 use api::pools::{PoolFeature, PoolPhase};
 use api::vms::{VmExit, VmIntent, VmPhase};
 use testbed::block_servers::BlockServer;
@@ -110,7 +111,9 @@ impl<'a> Writer<'a> {
     async fn pauses(&self) -> Result<()> {
         eventually("the guest is paused", secs(75), async || {
             let condition = self.host.api.vm_get("web").await?.condition;
-            Ok(condition.filter(|it| it.code == "no_room").map(drop))
+            Ok(condition
+                .filter(|it| it.code == FaultCode::NoRoom)
+                .map(drop))
         })
         .await
     }

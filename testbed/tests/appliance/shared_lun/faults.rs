@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use api::FaultCode;
 use api::pools::PathState::{Active, Failed};
 use api::pools::{NvmeTcp, SharedLun};
 use testbed::expect::{eventually, secs};
@@ -91,7 +92,9 @@ pub async fn full(fixture: &mut Fixture<'_>) -> Result<()> {
     guest.begin(&api, OVERFLOW).await?;
     poll("the guest is paused and an alert is raised", async || {
         let condition = api.vm_get(VM).await?.condition;
-        let is_paused = condition.as_ref().is_some_and(|it| it.code == "no_room");
+        let is_paused = condition
+            .as_ref()
+            .is_some_and(|it| it.code == FaultCode::NoRoom);
         let alerts = api.alert_list().await?.items;
         let mut kinds = alerts.iter().map(|it| &it.kind);
         let has_alert = kinds.any(|it| it.starts_with("pool_") && it.ends_with("_full"));

@@ -4,6 +4,7 @@
 //! number of seconds that its guest has before the copy ends.
 
 use anyhow::{Context, Result, ensure};
+use api::FaultCode;
 use api::import_plans::ImportPhase;
 use api::vms::{DiskBus, NicModel, VmPhase};
 use hostd_vsphere::simulator::{Faults, NETWORK, NicSpec, VmSpec};
@@ -142,7 +143,7 @@ pub async fn outage(it: &mut Fixture<'_>) -> Result<()> {
     it.vcenter.set_faults(&outage_fault())?;
     let pause = eventually("the VM pauses", SOON, async || {
         let condition = reply(it.api.vm_get(vm)).await?.condition;
-        Ok(condition.filter(|condition| condition.code == "disk_fails"))
+        Ok(condition.filter(|condition| condition.code == FaultCode::DiskFails))
     });
     let mut read = Box::pin(guest.check_tail(&content));
     let pause = tokio::select! {

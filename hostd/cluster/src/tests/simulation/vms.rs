@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, PoolId, TaskId, VmId, VolumeId};
 use api::images::{ImageCreate, ImageFormat, ImageKind};
 use api::names::Ref;
@@ -137,7 +138,7 @@ fn has_pool(host: HostId) -> Command {
 }
 
 fn lacks_pool(host: HostId) -> Command {
-    let away = Fault::new("pool_away", "it does not answer", "wait");
+    let away = Fault::new(FaultCode::PoolAway, "it does not answer", "wait");
     Command::PoolObserved {
         pool: POOL,
         host,

@@ -129,7 +129,7 @@ async fn inject(it: &mut Fixture, id: &str, failure: Failure, gate: fn(&mut Faul
         let snapshots = it.api.import_snapshot_list().await?.items;
         let removals = snapshots.iter().filter_map(|it| it.condition.as_ref());
         let mut problems = vms[0].condition.iter().chain(removals);
-        let is_shown = problems.any(|it| it.code.starts_with("source_"));
+        let is_shown = problems.any(|it| it.code.concerns_import_source());
         ensure!(is_shown, "the outage is not shown");
         Ok(())
     })

@@ -244,5 +244,9 @@ async fn cutover_error(it: &Fixture) -> Result<String> {
             vm.cutover_error.is_some() || vm.phase == Done
         })
         .await?;
-    Ok(vm.cutover_error.context("the cutover succeeded")?.code)
+    Ok(vm
+        .cutover_error
+        .context("the cutover succeeded")?
+        .code
+        .to_string())
 }

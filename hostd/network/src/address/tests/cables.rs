@@ -1,5 +1,7 @@
 //! Cables that are plugged in late, or moved.
 
+use api::FaultCode;
+
 use super::*;
 
 pub(super) fn with_gateway() -> AddressMode {
@@ -102,7 +104,7 @@ async fn swap_links(folder: &Path, spare_at_first: &str) -> (Management, Server)
         management
             .conditions()
             .iter()
-            .any(|it| it.code == "no_link")
+            .any(|it| it.code == FaultCode::NoLink)
     })
     .await;
     at_switch("link set srv1 up");

@@ -1,5 +1,7 @@
 //! Live links and network conditions.
 
+use api::FaultCode;
+
 use super::*;
 
 #[tokio::test]
@@ -25,9 +27,9 @@ async fn links_and_conditions_are_live() {
     management.links_due = Instant::now();
     assert!(management.conditions()[0].next.contains("NICs screen"));
     let codes = || Vec::from_iter(management.conditions().into_iter().map(|it| it.code));
-    assert_eq!(codes(), ["no_link"]);
+    assert_eq!(codes(), [FaultCode::NoLink]);
     at_switch("link set srv0 up");
-    comes_true("a conflict", || codes() == ["address_conflict"]).await;
+    comes_true("a conflict", || codes() == [FaultCode::AddressConflict]).await;
 
     let nics = management.status().await.unwrap().nics;
     let spare = nics.iter().find(|it| it.name == "nic1").unwrap();
@@ -39,5 +41,5 @@ async fn links_and_conditions_are_live() {
     management.set(management.settings()).unwrap();
     comes_true("no condition", || codes().is_empty()).await;
     at_switch("link set srv0 down");
-    comes_true("the cable is out", || codes() == ["no_link"]).await;
+    comes_true("the cable is out", || codes() == [FaultCode::NoLink]).await;
 }

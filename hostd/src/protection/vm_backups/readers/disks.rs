@@ -5,9 +5,9 @@
 use std::io;
 use std::time::Duration;
 
+use api::FaultCode;
 use futures_util::future::join_all;
 use hostd_backup::CHUNK_BYTES;
-use hostd_state::records::backups::DAMAGED;
 use hostd_sys::fault;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -87,12 +87,12 @@ async fn answer_all(
             let silent = format!("it has not answered for {} s", READ_WITHIN.as_secs());
             let cause = (reader.progress.wait()).map_or(silent, |it| wait_fault(it).cause);
             let next = "check the backup server and the network, then repeat the request";
-            Err(fault("unavailable", cause, next))
+            Err(fault(FaultCode::Unavailable, cause, next))
         });
         metrics.backup_files_fetched(open.take_fetched_bytes());
         let reply = match &read {
             Ok(data) => Reply::Data(data),
-            Err(fault) if fault.code == DAMAGED => {
+            Err(fault) if fault.code == FaultCode::ChecksumMismatch => {
                 (reader.damage).send_replace(Some(reader.repository_error(fault.clone())));
                 Reply::Failed("damaged")
             }

@@ -594,7 +594,7 @@ fn explanations(state: &State, wrong: &mut Wrong) {
             format!("{noun} `{name}` is unhealthy without a condition")
         });
         if let Some(told) = condition {
-            let said = [&told.code, &told.cause, &told.next];
+            let said = [told.code.as_str(), &told.cause, &told.next];
             wrong.unless(said.iter().all(|text| !text.is_empty()), || {
                 format!("{noun} `{name}`: {told:?}")
             });

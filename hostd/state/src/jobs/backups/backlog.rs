@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::FaultCode;
 use api::backups::VmBackupCreate;
 use api::ids::{BackupId, TaskId, VmId};
 use api::names::{Name, Ref};
@@ -16,8 +17,6 @@ use crate::records::templates::derived_id;
 use crate::records::{Feature, Gather, HostRecord, Order, Refused, State};
 use crate::transitions::Step;
 use crate::transitions::joining::listed;
-
-const MISSED: &str = "backup_missed";
 
 /// Begins a run. VMs that still wait from the previous run keep their places at the front.
 pub(super) fn add_run(
@@ -31,7 +30,12 @@ pub(super) fn add_run(
     schedule.interrupted.clear();
     schedule.condition = vms.is_empty().then(|| {
         let next = "check the schedule's VMs and tags, or pause the schedule";
-        reports::fault(MISSED, "the last run selected no VMs", next).condition(step.at)
+        reports::fault(
+            FaultCode::BackupMissed,
+            "the last run selected no VMs",
+            next,
+        )
+        .condition(step.at)
     });
     let late: BTreeSet<_> = schedule.waiting.iter().map(|it| it.0).gather();
     let (mut counts, mut entries, mut skipped) = (BTreeMap::new(), Vec::new(), Vec::new());
@@ -156,7 +160,8 @@ fn fill(step: &mut Step<'_>, schedule: &mut ScheduleRecord, mut skipped: Vec<(Na
         let names = &mut schedule.skipped;
         names.extend(skipped.iter().map(|it| format!("`{}`", it.0)));
         let cause = format!("the last run skipped {}: {}", listed(names), first.message);
-        schedule.condition = Some(reports::fault(MISSED, &cause, &first.hint).condition(step.at));
+        schedule.condition =
+            Some(reports::fault(FaultCode::BackupMissed, &cause, &first.hint).condition(step.at));
     }
     if schedule.waiting.is_empty() {
         schedule.skipped.clear();

@@ -3,11 +3,12 @@
 //! A protected backup has a mark in the repository. The cluster that protected the backup writes
 //! the mark again if it is lost. Any cluster respects a mark, and removes it only on request.
 
+use api::FaultCode;
 use api::ids::BackupId;
 use serde::{Deserialize, Serialize};
 
 use super::reports::fault;
-use crate::records::backups::{BackupRecord, DAMAGED, MISSING, Mark};
+use crate::records::backups::{BackupRecord, Mark};
 use crate::records::{Fault, Feature, Outcome, State};
 use crate::transitions::{self, Step};
 
@@ -55,11 +56,19 @@ impl State {
 }
 
 pub(crate) fn missing() -> Fault {
-    fault(MISSING, "the backup is no longer in the repository", REPAIR)
+    fault(
+        FaultCode::BackupMissing,
+        "the backup is no longer in the repository",
+        REPAIR,
+    )
 }
 
 pub(super) fn record(step: &mut Step<'_>, sightings: &[BackupSighting]) -> Outcome {
-    let incomplete = fault(DAMAGED, "the repository lacks some of its data", REPAIR);
+    let incomplete = fault(
+        FaultCode::ChecksumMismatch,
+        "the repository lacks some of its data",
+        REPAIR,
+    );
     let now = step.at;
     for seen in sightings {
         let is_new = (step.state.backup(seen.backup)).is_some_and(|it| seen.changes(it));

@@ -1,5 +1,6 @@
 //! How jobs end, and which job follows: backup, verification, retention, prune.
 
+use api::FaultCode;
 use api::ids::{BackupId, HostId, TaskId};
 use api::units::Percent;
 use api::volumes::VolumePhase;
@@ -10,8 +11,8 @@ use super::{
     restore, schedules, targets,
 };
 use crate::jobs::sites::sending;
-use crate::records::backups::{DAMAGED, Job, Mark, Notes, PackedFirmware, Stored, Work};
-use crate::records::{self, Fault, Feature, HostRecord, Outcome, Refused, State};
+use crate::records::backups::{Job, Mark, Notes, PackedFirmware, Stored, Work};
+use crate::records::{Fault, Feature, HostRecord, Outcome, Refused, State};
 use crate::transitions::{self, Step, intents, volumes};
 
 /// A deletion is followed by a prune unless the last prune is more recent than this. Slightly less
@@ -183,7 +184,7 @@ fn succeed(
                         "remove the protection first",
                     ),
                 };
-                let refusal = fault("in_use", cause, next);
+                let refusal = fault(FaultCode::InUse, cause, next);
                 step.state.backups.jobs.remove(&job.task);
                 step.task_failed(job.task, refusal.error());
                 return Ok(());
@@ -322,7 +323,7 @@ fn follow_up(step: &Step<'_>, job: &Job) -> Option<Work> {
 /// Ends a job and records the failure where it raises an alert.
 pub(super) fn fail(step: &mut Step<'_>, job: &Job, fault: &Fault) {
     let condition = Some(fault.condition(step.at));
-    let is_damaged = fault.code == DAMAGED;
+    let is_damaged = fault.code == FaultCode::ChecksumMismatch;
     match &job.work {
         Work::Backup { backup, vm, .. } => {
             let pair = (*vm, job.target);
@@ -390,7 +391,7 @@ fn discard(step: &mut Step<'_>, job: &Job, fault: &Fault) {
 fn mark_partly_deleted(step: &mut Step<'_>, backups: &[BackupId], failure: &Fault) {
     let cause = format!("the deletion was interrupted: {}", failure.cause);
     let next = "delete the backup again, or verify it to keep it";
-    let condition = fault(records::backups::DELETION_INTERRUPTED, &cause, next).condition(step.at);
+    let condition = fault(FaultCode::DeletionInterrupted, &cause, next).condition(step.at);
     for id in backups {
         transitions::backups::change(step, *id, |entry| {
             entry.condition.get_or_insert_with(|| condition.clone());
@@ -445,7 +446,11 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         let follows = is_committed || (!job.started && restore.is_none());
         let host = match vm.map(|vm| state.live_vm(vm)) {
             Some(None) => {
-                let deleted = fault("not_found", "the VM was deleted", "no action is needed");
+                let deleted = fault(
+                    FaultCode::NotFound,
+                    "the VM was deleted",
+                    "no action is needed",
+                );
                 failed.push((job.clone(), deleted));
                 continue;
             }
@@ -454,7 +459,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
         };
         if !is_committed && !state.host(host).is_some_and(HostRecord::is_up) {
             let cause = "the host of the task is unreachable";
-            let lost = fault("unavailable", cause, "repeat the request");
+            let lost = fault(FaultCode::Unavailable, cause, "repeat the request");
             failed.push((job.clone(), lost));
             stranded.push(job.clone());
         } else if let Some(fault) = restore.and_then(|it| restore::undo::failure(state, it)) {
@@ -485,7 +490,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 /// the VM since, so the restore's volumes are kept.
 pub(crate) fn abandon(step: &mut Step<'_>) {
     let cause = "the cluster was recovered during the task";
-    let fault = fault("unavailable", cause, "repeat the request");
+    let fault = fault(FaultCode::Unavailable, cause, "repeat the request");
     let creating = (step.state.volumes()).filter(|it| it.phase == VolumePhase::Creating);
     let creating = Vec::from_iter(creating.map(|it| it.id));
     inventory::abandon(step);
@@ -522,7 +527,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
     }
 }
 
-pub(super) fn fault(code: &str, cause: &str, next: &str) -> Fault {
+pub(super) fn fault(code: FaultCode, cause: &str, next: &str) -> Fault {
     Fault::new(code, cause, next)
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use api::ErrorCode;
 use api::cluster_update::{
     ClusterUpdateHost, ClusterUpdateImage, ClusterUpdateStart, HostUpdatePhase as Phase,
     TIMEOUT_SECONDS_DEFAULT,
@@ -12,6 +11,7 @@ use api::migration::EvacuationMethod;
 use api::names::Name;
 use api::pools::replicated::ReplicationHealth;
 use api::tasks::{Task, TaskKind, TaskPhase};
+use api::{ErrorCode, FaultCode};
 
 use crate::records::{HostRecord, Refused, State};
 use crate::rules::hosts;
@@ -255,14 +255,14 @@ fn remaining_vms(
     if vms.is_empty() {
         return None;
     }
-    let has = |code: &str| vms.iter().any(|vm| vm.condition.code == code);
-    if has("leaving_host") {
+    let has = |code: FaultCode| vms.iter().any(|vm| vm.condition.code == code);
+    if has(FaultCode::LeavingHost) {
         return Some(Obstacle::unlimited(
             "moving",
             format!("evacuating, {} remaining", vms.len()),
         ));
     }
-    let seconds = match has("waits_to_leave") {
+    let seconds = match has(FaultCode::WaitsToLeave) {
         true => request
             .evacuation_timeout_seconds
             .unwrap_or(TIMEOUT_SECONDS_DEFAULT),

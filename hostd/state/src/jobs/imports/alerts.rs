@@ -1,5 +1,6 @@
 //! Alerts about guests that depend on their sources, failed cutovers and leftover snapshots.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::events::Noun;
 use api::import_plans::ImportPhase;
@@ -10,7 +11,7 @@ use api::units::Millis;
 use super::limits::quoted;
 use super::{cutover, protection};
 use crate::records::State;
-use crate::records::imports::{Entry, PlanRecord, SOURCE_RUNNING, SourceSnapshot};
+use crate::records::imports::{Entry, PlanRecord, SourceSnapshot};
 
 /// How long a problem may last before it is an alert, unless it endangers a guest.
 const GRACE_SECONDS: u32 = 60;
@@ -88,9 +89,9 @@ fn of_entry(state: &State, (plan, index): (&PlanRecord, usize), now: Millis, all
     let problem = entry
         .problems(state)
         .chain(own)
-        .find(|it| it.code.starts_with("source_"));
+        .find(|it| it.code.concerns_import_source());
     if let Some(it) = problem.filter(|it| depends || is_lasting(it, now)) {
-        let (kind, what) = match it.code == SOURCE_RUNNING {
+        let (kind, what) = match it.code == FaultCode::SourceRunning {
             true => ("import_source_running", "conflicts with its source"),
             false => (
                 "import_source_unreachable",
@@ -135,7 +136,7 @@ fn of_entry(state: &State, (plan, index): (&PlanRecord, usize), now: Millis, all
     // A scheduled cutover can end with both VMs off while nobody watches.
     let is_down = |it: &&Condition| match entry.phase {
         ImportPhase::Done => vm.is_some_and(|vm| vm.generation == 0),
-        _ => it.code == cutover::NOT_RESTARTED,
+        _ => it.code == FaultCode::SourceNotRestarted,
     };
     if let Some(it) = entry.condition.as_ref().filter(is_down) {
         let what = "is down after its cutover";
@@ -148,7 +149,7 @@ fn of_entry(state: &State, (plan, index): (&PlanRecord, usize), now: Millis, all
         .cutover
         .error
         .as_ref()
-        .filter(|it| it.code != cutover::CANCELLED)
+        .filter(|it| it.code != FaultCode::CutoverCancelled)
     {
         add(
             "import_cutover_failed",

@@ -1,5 +1,6 @@
 //! Schedules and begins the cutovers of a warm plan, and undoes a cutover that cannot complete.
 
+use api::FaultCode;
 use api::ids::ImportPlanId;
 use api::import_plans::{
     CUTOVER_WINDOW_DEFAULT, ImportMethod, ImportMode, ImportPhase, ImportPlanCutover,
@@ -7,18 +8,13 @@ use api::import_plans::{
 };
 use api::units::Millis;
 
-use super::{SOURCE_CHANGED, limits, passes, phases, plans, requests};
+use super::{limits, passes, phases, plans, requests};
 use crate::records::imports::passes::{Abort, Activity, Cutover, Request};
-use crate::records::imports::{Entry, PlanRecord, SOURCE_RUNNING};
+use crate::records::imports::{Entry, PlanRecord};
 use crate::records::{Fault, Outcome, Refused, State, VmRecord};
 use crate::rules::resource_pools::admission::{self, Failover};
 use crate::rules::{can, hosts, reserve};
 use crate::transitions::Step;
-
-/// The code of a cutover's error after a user has cancelled it.
-pub(super) const CANCELLED: &str = "cutover_cancelled";
-/// The code for an aborted cutover whose source could not be started again.
-pub(super) const NOT_RESTARTED: &str = "source_not_restarted";
 
 impl Cutover {
     /// Drops the request, and records why.
@@ -132,7 +128,7 @@ pub(super) fn cancel(
         ));
     }
     let fault = Fault::new(
-        CANCELLED,
+        FaultCode::CutoverCancelled,
         "the cutover was cancelled",
         "request the cutover again",
     );
@@ -180,7 +176,7 @@ pub(super) fn clock_jumped(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) 
 
 fn missed(cause: &str) -> Fault {
     Fault::new(
-        "cutover_missed",
+        FaultCode::CutoverMissed,
         cause,
         "request the cutover again; the source VM was not shut down",
     )
@@ -215,7 +211,7 @@ fn could_start(state: &State, vm: &VmRecord) -> Result<(), Refused> {
 /// Undoes a cutover whose VM has never run: starts the source again if the cutover has shut it
 /// down. A warm copy then continues if it can, and any other import fails.
 pub(super) fn abort(step: &mut Step<'_>, entry: &mut Entry, fault: &Fault) {
-    let is_intact = fault.code != SOURCE_CHANGED
+    let is_intact = fault.code != FaultCode::SourceChanged
         && entry.needs_source(step.state)
         && phases::volume_faults(step.state, entry).next().is_none();
     let keeps_copy = entry.can_abort() && is_intact;
@@ -229,7 +225,7 @@ pub(super) fn abort(step: &mut Step<'_>, entry: &mut Entry, fault: &Fault) {
     });
     (entry.phase, entry.condition) = (ImportPhase::StoppingSource, None);
     entry.attempt += 1;
-    if entry.cutover.shutdown_at.is_none() || fault.code == SOURCE_RUNNING {
+    if entry.cutover.shutdown_at.is_none() || fault.code == FaultCode::SourceRunning {
         end_abort(step, entry, None);
     }
 }
@@ -246,7 +242,7 @@ pub(super) fn end_abort(step: &mut Step<'_>, entry: &mut Entry, failure: Option<
     };
     if let Some(failure) = failure {
         fault = Fault::new(
-            NOT_RESTARTED,
+            FaultCode::SourceNotRestarted,
             format!(
                 "{}, and the source VM could not be started again: {}",
                 fault.cause, failure.cause

@@ -1,12 +1,12 @@
 //! Bounds on what a source can put into the log and the state, and on a plan's settings.
 
-use api::ErrorCode;
 use api::import_plans::{
     BANDWIDTH_MAX, CONCURRENCY_MAX, ImportMode, ImportPlanCreate, PLAN_BYTES_MAX, PLAN_VMS_MAX,
     SHUTDOWN_TIMEOUT_MAX, SYNC_INTERVAL_MAX,
 };
 use api::import_sources::{ImportSourceVm, SOURCE_TEXT_MAX, SOURCE_VM_BYTES_MAX};
 use api::vms::NOTES_LEN_MAX;
+use api::{ErrorCode, FaultCode};
 use serde::Serialize;
 
 use crate::records::{Fault, Feature, Refused, State};
@@ -55,7 +55,7 @@ pub(super) fn notes(text: &str) -> String {
 
 pub(super) fn fault(fault: &Fault) -> Fault {
     Fault::new(
-        one_line(&fault.code, QUOTE_MAX),
+        FaultCode::parse(&one_line(fault.code.as_str(), QUOTE_MAX)),
         one_line(&fault.cause, SOURCE_TEXT_MAX),
         one_line(&fault.next, SOURCE_TEXT_MAX),
     )

@@ -1,5 +1,6 @@
 //! Moves the entries of all plans on after each command, as far as our own objects decide.
 
+use api::FaultCode;
 use api::events::{ChangeOp, Noun};
 use api::ids::{ImportPlanId, VolumeId};
 use api::import_plans::{ImportMethod, ImportMode, ImportPhase};
@@ -7,8 +8,7 @@ use api::vms::VmPhase;
 use api::volumes::VolumePhase;
 
 use super::{
-    ImportIds, SOURCE_CHANGED, blueprint, cutover, job, limits, passes, plans, protection,
-    requests, snapshots,
+    ImportIds, blueprint, cutover, job, limits, passes, plans, protection, requests, snapshots,
 };
 use crate::jobs::shutdown;
 use crate::records::imports::{Entry, Order, PlanRecord};
@@ -112,7 +112,7 @@ fn advance(step: &mut Step<'_>, plan: &PlanRecord, old: &Entry) -> Option<Entry>
             entry.condition = None;
         } else if old.phase.is_active() {
             let fault = Fault::new(
-                "vm_deleted",
+                FaultCode::VmDeleted,
                 "the VM was deleted before its import had finished",
                 "retry the import, or roll it back to start the source VM",
             );
@@ -166,7 +166,7 @@ pub(super) fn volume_faults<'s>(state: &'s State, entry: &'s Entry) -> impl Iter
 }
 
 pub(super) fn found_change(state: &State, entry: &Entry) -> Option<Fault> {
-    volume_faults(state, entry).find(|fault| fault.code == SOURCE_CHANGED)
+    volume_faults(state, entry).find(|fault| fault.code == FaultCode::SourceChanged)
 }
 
 fn copy(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) {
@@ -175,7 +175,7 @@ fn copy(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) {
         entry.passes.is_some() && entry.our_volumes(step.state).count() < entry.volumes.len();
     let lost = is_lost.then(|| {
         Fault::new(
-            "copy_incomplete",
+            FaultCode::CopyIncomplete,
             "a volume of the VM no longer exists",
             "retry the import with `discard_changes`, or roll it back",
         )
@@ -241,7 +241,7 @@ fn start_vm(step: &mut Step<'_>, entry: &mut Entry) {
     });
     let problem = result.and_then(Result::err).map(|refused| {
         Fault::new(
-            "not_started",
+            FaultCode::NotStarted,
             format!("the VM could not be started: {}", refused.message),
             refused.hint,
         )
@@ -252,7 +252,6 @@ fn start_vm(step: &mut Step<'_>, entry: &mut Entry) {
 
 /// Powers our VM off, and returns whether it is down.
 fn is_stopped(step: &mut Step<'_>, entry: &mut Entry) -> bool {
-    const STOPPING: &str = "stopping_vm";
     // The end of a cluster shutdown must not start the VM beside its source.
     if let Some(vm) = entry.vm {
         shutdown::leave_stopped(step.state, vm);
@@ -272,13 +271,15 @@ fn is_stopped(step: &mut Step<'_>, entry: &mut Entry) -> bool {
     }
     if is_up {
         let fault = Fault::new(
-            STOPPING,
+            FaultCode::StoppingVm,
             "the imported VM is being powered off",
             "if this persists, check the VM's host",
         );
         wait(step, entry, Some(fault));
     } else {
-        entry.condition.take_if(|it| it.code == STOPPING);
+        entry
+            .condition
+            .take_if(|it| it.code == FaultCode::StoppingVm);
     }
     !is_up
 }
@@ -401,7 +402,7 @@ pub(crate) fn abandon(step: &mut Step<'_>) {
             entry.cutover.has_stopped_source |= is_warm && is_copying;
             if old.phase.is_active() && (!is_copying || is_warm) {
                 let fault = Fault::new(
-                    "cluster_recovered",
+                    FaultCode::ClusterRecovered,
                     "the cluster was recovered while the import was in progress",
                     "check the source VM, then retry the import or roll it back",
                 );

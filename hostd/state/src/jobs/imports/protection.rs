@@ -1,5 +1,6 @@
 //! Freezes the source's files with a snapshot while a guest runs on an incomplete copy of them.
 
+use api::FaultCode;
 use api::import_plans::{ImportMethod, ImportPhase};
 use api::import_sources::ImportSourceVm;
 use api::vms::VmPhase;
@@ -75,7 +76,7 @@ fn fail_start(step: &mut Step<'_>, entry: &Entry, why: &str, next: &str) {
     };
     let (id, generation) = (vm.id, vm.generation);
     let cause = format!("the VM's disks are incomplete, and its source has no snapshot: {why}");
-    let report = VmReport::LaunchFailed(Fault::new("source_unprotected", cause, next));
+    let report = VmReport::LaunchFailed(Fault::new(FaultCode::SourceUnprotected, cause, next));
     // A report about an existing VM and its present generation is never refused.
     let _ = observed::observed(step, id, generation, &report);
 }
@@ -85,7 +86,7 @@ fn request(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry) {
         return snapshots::request(step, plan, entry);
     };
     let fault = Fault::new(
-        "source_unsupported",
+        FaultCode::SourceUnsupported,
         cause,
         "make the disk dependent before a cutover",
     );

@@ -1,5 +1,6 @@
 //! What the runner reports about the source VM of an entry.
 
+use api::FaultCode;
 use api::ids::{HostId, ImportPlanId};
 use api::import_plans::{ImportMethod, ImportPhase};
 use api::import_sources::{ImportSourcePower, ImportSourceVm};
@@ -10,16 +11,9 @@ use super::limits::{self, IDENTITY_BYTES_MAX, RECORD_BYTES_MAX, json_bytes, quot
 use super::phases::{self};
 use super::{ImportIds, blueprint, cutover, job, passes, plans, protection, snapshots};
 use crate::records::imports::passes::{Activity, Passes};
-use crate::records::imports::{
-    Entry, Order, PlanRecord, SOURCE_RUNNING, SourceIdentity, SourceUsage, Work,
-};
+use crate::records::imports::{Entry, Order, PlanRecord, SourceIdentity, SourceUsage, Work};
 use crate::records::{Fault, Feature, Outcome, Refused};
 use crate::transitions::Step;
-
-/// The code of a fault after which a copy never continues: the source's disks may have changed.
-pub const SOURCE_CHANGED: &str = "source_changed";
-/// The code of the condition that precedes every request to shut a source VM down.
-pub const SHUTTING_DOWN: &str = "shutting_down";
 
 /// The result of an entry's [`Work`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,7 +149,9 @@ pub(super) fn apply(
         }
         (_, ImportReport::Failed(fault)) => failed(step, &mut entry, &fault),
         (_, ImportReport::Waiting { problem }) => {
-            let shuts_down = problem.as_ref().is_some_and(|it| it.code == SHUTTING_DOWN);
+            let shuts_down = problem
+                .as_ref()
+                .is_some_and(|it| it.code == FaultCode::ShuttingDown);
             entry.source_was_on |= shuts_down;
             if shuts_down && work != Work::StartSource && step.state.has(Feature::WarmImports) {
                 entry.cutover.shutdown_at.get_or_insert(step.at);
@@ -165,7 +161,7 @@ pub(super) fn apply(
         (Work::StopSource { .. }, ImportReport::SourceOff { vm, identity, ids }) if !is_warm => {
             let result = if vm.power != ImportSourcePower::Off {
                 Err(Fault::new(
-                    SOURCE_RUNNING,
+                    FaultCode::SourceRunning,
                     format!("source VM {} is not powered off", quoted(&vm.name)),
                     "shut it down, then retry",
                 ))
@@ -248,12 +244,12 @@ fn during_copy(
         }
         // Our guest has nothing to lose yet, and must not start later from outdated disks.
         (_, ImportReport::Watched { problem: Some(it) })
-            if it.code == SOURCE_RUNNING
+            if it.code == FaultCode::SourceRunning
                 && entry.passes.is_none()
                 && !entry.has_run(step.state) =>
         {
             let fault = Fault::new(
-                SOURCE_CHANGED,
+                FaultCode::SourceChanged,
                 "the source VM was powered on before the imported VM had started",
                 "retry the import, or roll it back",
             );
@@ -332,13 +328,14 @@ fn no_snapshot(step: &mut Step<'_>, plan: &PlanRecord, entry: &mut Entry, fault:
 }
 
 fn failed(step: &mut Step<'_>, entry: &mut Entry, fault: &Fault) {
-    entry.source_was_on |= fault.code == SOURCE_RUNNING;
+    entry.source_was_on |= fault.code == FaultCode::SourceRunning;
     if entry.aborts_on_failure() {
         return cutover::abort(step, entry, fault);
     }
-    let has_run =
-        fault.code == SOURCE_RUNNING && entry.vm.is_some() && !entry.is_protected(step.state);
-    entry.source_changed |= has_run || fault.code == SOURCE_CHANGED;
+    let has_run = fault.code == FaultCode::SourceRunning
+        && entry.vm.is_some()
+        && !entry.is_protected(step.state);
+    entry.source_changed |= has_run || fault.code == FaultCode::SourceChanged;
     phases::halt(step, entry, fault);
     phases::fail(step, entry, fault);
 }
@@ -346,7 +343,7 @@ fn failed(step: &mut Step<'_>, entry: &mut Entry, fault: &Fault) {
 fn resume(step: &mut Step<'_>, entry: &mut Entry, identity: &SourceIdentity) -> Result<(), Fault> {
     if entry.source_changed || entry.identity.as_ref() != Some(identity) {
         return Err(Fault::new(
-            SOURCE_CHANGED,
+            FaultCode::SourceChanged,
             "the source VM has changed since its copy began",
             "retry the import with `discard_changes`, or roll it back",
         ));

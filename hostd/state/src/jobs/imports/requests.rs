@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use api::ErrorCode;
 use api::ids::ImportPlanId;
 use api::import_plans::{
     ImportMethod, ImportPhase, ImportPlanRetry, ImportPlanRollback, ImportPlanStart,
 };
+use api::{ErrorCode, FaultCode};
 
 use super::limits::quoted;
 use super::{blockers, job, phases, plans};
@@ -254,7 +254,7 @@ pub(super) fn rollback(
         (entry.condition, entry.finished_at) = (None, None);
     }
     let fault = Fault::new(
-        "import_rolled_back",
+        FaultCode::ImportRolledBack,
         "the import was rolled back before the volume's copy had finished",
         "retry the import, or delete the VM together with its volumes",
     );

@@ -1,12 +1,11 @@
 //! The free space that a source's datastore must keep while a VM runs on an import's snapshots.
 
+use api::FaultCode;
 use api::units::Bytes;
 
 use super::limits::quoted;
 use crate::records::Fault;
 
-/// The code of the fault with which a warm copy gives up before it fills a datastore.
-pub const SOURCE_SPACE: &str = "source_space";
 const RESERVE_PERCENT: u64 = 2;
 const RESERVE_MIN: u64 = 1 << 30;
 const RESERVE_MAX: u64 = 64 << 30;
@@ -53,7 +52,7 @@ impl SourceDatastore {
         }
         let (name, free, needed) = (quoted(&self.name), Bytes(self.free_bytes), Bytes(needed));
         Err(Fault::new(
-            SOURCE_SPACE,
+            FaultCode::SourceSpace,
             format!("datastore {name} has {free} free, but the import's snapshots need {needed}"),
             "free space on the datastore, or use the mode `copy`",
         ))

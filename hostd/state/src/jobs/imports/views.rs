@@ -1,5 +1,6 @@
 //! How the API shows the VMs of a plan, with their expected downtime.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::import_plans::{
     ImportDowntime, ImportMethod, ImportMode, ImportPasses, ImportPhase, ImportPlan, ImportPlanVm,
@@ -88,7 +89,7 @@ impl Entry {
         let host = self.our_vm(state).and_then(|vm| state.host(vm.host));
         if let Some(since) = host.and_then(|it| it.silent_since) {
             return Some(Condition {
-                code: "host_unreachable".to_owned(),
+                code: FaultCode::HostUnreachable,
                 cause: "the host that writes the copy is unreachable".to_owned(),
                 since,
                 next: "restore the host, and the copy continues".to_owned(),
@@ -100,7 +101,7 @@ impl Entry {
         }
         let snapshot = snapshots::in_removal(state, plan, self)?;
         let removing = Condition {
-            code: "removing_snapshot".to_owned(),
+            code: FaultCode::RemovingSnapshot,
             cause: "an earlier snapshot of the source VM is being removed".to_owned(),
             since: snapshot.released_at?,
             next: "the import continues automatically".to_owned(),

@@ -8,13 +8,13 @@ pub(crate) mod contents;
 
 use std::collections::BTreeMap;
 
-use api::ApiError;
 use api::events::Noun;
 use api::ids::{PoolId, TaskId, VmId};
 use api::pools::PoolPhase;
 use api::pools::evacuation::{PoolEvacuate, PoolEvacuation};
 use api::tasks::{TaskKind, TaskPhase};
 use api::units::Percent;
+use api::{ApiError, FaultCode};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -235,7 +235,7 @@ fn retry_changed(step: &mut Step<'_>, pool: PoolId, evacuation: &mut Evacuation)
 
 fn wait_for(step: &mut Step<'_>, evacuation: &mut Evacuation, object: Uuid, why: &Refused) {
     let next = "the evacuation continues automatically";
-    let wait = Fault::new("waits_for_operation", &why.message, next);
+    let wait = Fault::new(FaultCode::WaitsForOperation, &why.message, next);
     step.task_waits(evacuation.status.task, Some(&wait));
     evacuation.awaited = Some(object);
     evacuation.status.activity = format!("waiting because {why}");

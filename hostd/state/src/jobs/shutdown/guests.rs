@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::ids::{TaskId, VmId};
 use api::tasks::TaskKind;
 use api::units::Millis;
@@ -14,9 +15,6 @@ use crate::records::{Fault, Feature, Gather, HostRecord, Refused, State, VmRecor
 use crate::rules::can;
 use crate::transitions::Step;
 use crate::transitions::vms::{life, migration, observed};
-
-/// The condition of a VM for which a shutdown waits without a limit.
-pub(super) const BLOCKS_SHUTDOWN: &str = "blocks_shutdown";
 
 /// Records the VMs that should be running, and stops those that are next.
 pub(super) fn stop(step: &mut Step<'_>, shutdown: &mut Shutdown) {
@@ -62,7 +60,8 @@ pub(crate) fn observe(step: &mut Step<'_>, vm: VmId, report: &VmReport) {
         Err(cause) => {
             let cause = format!("the guest did not shut down, and could not be suspended: {cause}");
             let next = "shut it down, power it off, or cancel the cluster shutdown";
-            vm.condition = Some(Fault::new(BLOCKS_SHUTDOWN, cause, next).condition(step.at));
+            vm.condition =
+                Some(Fault::new(FaultCode::BlocksShutdown, cause, next).condition(step.at));
         }
     }
     step.put_vm(vm);

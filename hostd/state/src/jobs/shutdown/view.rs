@@ -1,11 +1,11 @@
 //! The progress or preview of a shutdown, and the operations that prevent one.
 
+use api::FaultCode;
 use api::ids::HostId;
 use api::shutdown::{ClusterShutdown, ShutdownHost, ShutdownPhase, ShutdownVm};
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::vms::VmPhase;
 
-use super::guests::BLOCKS_SHUTDOWN;
 use crate::records::{Feature, HostRecord, State};
 use crate::rules::vms::failover;
 use crate::transitions::tasks::kind_of;
@@ -50,7 +50,7 @@ fn stuck_guests(state: &State) -> Vec<String> {
         let why = vm
             .condition
             .as_ref()
-            .filter(|it| it.code == BLOCKS_SHUTDOWN)?;
+            .filter(|it| it.code == FaultCode::BlocksShutdown)?;
         Some(format!("VM `{}`: {}", state.qualified_name(vm), why.cause))
     });
     stuck.collect()

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 
+use api::FaultCode;
 use api::backup_targets::{BANDWIDTH_MAX, BackupLocation};
 use api::client::Fingerprint;
 use api::ids::{BackupTargetId, SiteId, VmId};
@@ -229,7 +230,7 @@ pub(super) fn update(
         let blocked = records::sites::replicas_of(step.state, id).filter(|it| {
             it.condition
                 .as_ref()
-                .is_some_and(|it| it.code == "exhausted")
+                .is_some_and(|it| it.code == FaultCode::Exhausted)
         });
         for vm in blocked.map(|it| it.vm).collect::<Vec<_>>() {
             change_replica(step, vm, |it| it.failed_at = None);
@@ -277,7 +278,7 @@ fn set_paused(step: &mut Step<'_>, site: &mut SiteRecord, is_paused: bool) {
             "wait for the other site to answer",
         ),
     };
-    let fault = Fault::new("unavailable", cause, next);
+    let fault = Fault::new(FaultCode::Unavailable, cause, next);
     (site.is_paused, site.condition) = (is_paused, Some(fault.condition(step.at)));
     let sources =
         records::sites::replicas_of(step.state, site.id).filter(|it| sending::sends(it.role));

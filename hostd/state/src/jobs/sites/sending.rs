@@ -1,5 +1,6 @@
 //! Decides when a source sends a point, and records how the jobs on a site's targets end.
 
+use api::FaultCode;
 use api::backups::VmBackupCreate;
 use api::ids::{BackupId, BackupTargetId, SiteId, TaskId, VmId};
 use api::names::Ref;
@@ -10,7 +11,7 @@ use api::vms::VmPhase;
 use super::exchange::one_line;
 use super::{change_replica, fresh_id, ownership, pairing, points, protection, standby};
 use crate::jobs::backups::{catalog, reports};
-use crate::records::backups::{DAMAGED, Job, Work};
+use crate::records::backups::{Job, Work};
 use crate::records::sites::{PointRequest, PointStatus, ReplicaRecord};
 use crate::records::{Fault, Feature, Order, Outcome, Problem, Refused, State};
 use crate::rules::conflicts::Operation;
@@ -176,7 +177,7 @@ pub(super) fn read_answer(step: &mut Step<'_>, vm: VmId) {
     let problem = peer.and_then(|it| it.problem.as_ref());
     let problem = problem.map(|it| format!(": {it}")).unwrap_or_default();
     let fault = Fault::new(
-        "point_rejected",
+        FaultCode::PointRejected,
         format!("the other site {verb} the last recovery point{problem}"),
         "a new point is sent automatically",
     );
@@ -254,8 +255,10 @@ fn replica_job_ended(step: &mut Step<'_>, vm: VmId, job: &Job, fault: Option<&Fa
     let is_transfer = sends(replica.role);
     // A snapshot, a hot-plug, a change of the power state or a daemon restart ends a job.
     let is_interrupted = fault.is_some_and(|it| {
-        matches!(it.code.as_str(), "wrong_phase" | "in_use" | "unavailable")
-            && !it.is_cancellation()
+        matches!(
+            it.code,
+            FaultCode::WrongPhase | FaultCode::InUse | FaultCode::Unavailable
+        ) && !it.is_cancellation()
     });
     let retries_at_once = is_interrupted && !replica.sending.was_interrupted;
     let is_routine = match fault {
@@ -273,7 +276,9 @@ fn replica_job_ended(step: &mut Step<'_>, vm: VmId, job: &Job, fault: Option<&Fa
         match fault {
             None if is_transfer => offer(step, vm, job.target, backup),
             None => {}
-            Some(fault) if is_transfer && fault.code == DAMAGED => forget_parent(step, vm),
+            Some(fault) if is_transfer && fault.code == FaultCode::ChecksumMismatch => {
+                forget_parent(step, vm)
+            }
             Some(_) => catalog::remove_where(step, |it| it.id == backup),
         }
     }

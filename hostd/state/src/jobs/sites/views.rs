@@ -1,5 +1,6 @@
 //! Sites, replicated VMs and recovery points as the API shows them.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::ProjectId;
 use api::sites::{RecoveryPoint, Replica, ReplicaRole, Site};
@@ -153,7 +154,7 @@ fn peer_standby_problem(replica: &ReplicaRecord, since: Millis) -> Option<Condit
     let is_source = (replica.role, peer.role) == (ReplicaRole::Source, ReplicaRole::Standby);
     let problem = peer.problem.as_ref().filter(|_| is_source)?;
     let fault = Fault::new(
-        "standby_failed",
+        FaultCode::StandbyFailed,
         format!("the other site reports: {problem}"),
         "check the alerts at the other site",
     );

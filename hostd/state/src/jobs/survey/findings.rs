@@ -1,5 +1,6 @@
 //! What the survey leaves to an administrator, who can adopt or delete it.
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use api::names::Name;
 use api::survey::{Finding, FindingKind, FindingSelect, StorageSurvey};
@@ -206,7 +207,7 @@ pub(super) fn adopt(step: &mut Step<'_>, request: &FindingSelect) -> Result<(), 
     let mut hold = None;
     if let Data::Layer(_, layer) = data {
         volume.files.switch_to(layer);
-        if volume.has_failed_with(volumes::held::UNCONFIRMED) {
+        if volume.has_failed_with(FaultCode::VolumeUnconfirmed) {
             (volume.phase, volume.condition) = (VolumePhase::Ready, None);
         }
     } else {

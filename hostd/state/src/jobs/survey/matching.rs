@@ -1,5 +1,6 @@
 //! Corrects the records of volumes and VMs from the listings. Nothing here deletes stored data.
 
+use api::FaultCode;
 use api::events::Noun;
 use api::ids::{VmId, VolumeId};
 use api::images::ImagePhase;
@@ -20,7 +21,7 @@ use crate::records::{
     Fault, Feature, Refused, State, VmRecord, VolumeRecord, encryption, state, usage,
 };
 use crate::rules::{can, space};
-use crate::transitions::intents::{self, VOLUME_CHANGED};
+use crate::transitions::intents;
 use crate::transitions::volumes::{self, held};
 use crate::transitions::{self, Step, images};
 
@@ -46,7 +47,7 @@ impl FoundVolume {
         })?;
         let doubt = (!is_certain).then(|| {
             Fault::new(
-                held::UNCONFIRMED,
+                FaultCode::VolumeUnconfirmed,
                 "the volume has several branches of layers, and any may be the active one",
                 "use the newest with `lqx volume accept`, or see `lqx pool findings`",
             )
@@ -196,8 +197,8 @@ fn find_volume(step: &mut Step<'_>, id: VolumeId) -> bool {
             }
         }
         Err(refused) => {
-            let (code, cause, next) = (VOLUME_CHANGED.to_owned(), refused.message, refused.hint);
-            volumes::fail(step, volume, &Fault::new(code, cause, next));
+            let fault = Fault::new(FaultCode::VolumeChanged, refused.message, refused.hint);
+            volumes::fail(step, volume, &fault);
         }
     }
     true

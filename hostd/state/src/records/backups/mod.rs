@@ -9,6 +9,7 @@ mod zone;
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::backups::{BackupBootTest, VmBackupStats};
 use api::condition::Condition;
 use api::ids::{
@@ -29,12 +30,6 @@ pub(crate) use self::zone::LocalTime;
 pub use self::zone::ZoneRules;
 use crate::records::table::Record;
 use crate::records::{Feature, State, Table};
-
-/// The condition code of a backup whose snapshot may or may not have been removed.
-pub(crate) const DELETION_INTERRUPTED: &str = "deletion_interrupted";
-pub(crate) const MISSING: &str = "backup_missing";
-/// The fault code for missing or corrupt data in a repository.
-pub const DAMAGED: &str = "checksum_mismatch";
 
 /// Everything that a cluster stores about backups.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -143,7 +138,7 @@ impl BackupRecord {
 
     /// A deletion began and did not finish, so the snapshot may be gone.
     pub fn is_partly_deleted(&self) -> bool {
-        (self.condition.as_ref()).is_some_and(|it| it.code == DELETION_INTERRUPTED)
+        (self.condition.as_ref()).is_some_and(|it| it.code == FaultCode::DeletionInterrupted)
     }
 
     /// Ended without storing a snapshot.
@@ -158,7 +153,7 @@ impl BackupRecord {
 
     /// Whether the snapshot has disappeared from the repository.
     pub fn is_missing(&self) -> bool {
-        (self.condition.as_ref()).is_some_and(|it| it.code == MISSING)
+        (self.condition.as_ref()).is_some_and(|it| it.code == FaultCode::BackupMissing)
     }
 
     /// Whether the backup must not disappear. Another cluster's retention deletes imported ones.

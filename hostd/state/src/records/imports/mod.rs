@@ -5,6 +5,7 @@ mod sources;
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{ImportPlanId, ImportSourceId, VmId, VolumeId};
 use api::import_plans::{
@@ -25,9 +26,6 @@ pub use self::sources::{SourceRecord, SourceSnapshot, SourceUsage};
 use crate::records::backups::ZoneRules;
 use crate::records::table::Record;
 use crate::records::{Feature, Refused, State, Table, VmRecord, VolumeRecord};
-
-/// The code of a fault that keeps a copy from beginning: the source VM is not powered off.
-pub const SOURCE_RUNNING: &str = "source_running";
 
 /// An import plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -506,7 +504,7 @@ impl State {
             return Ok(());
         };
         let problem = entry.source_problem.as_ref();
-        let source_runs = problem.is_some_and(|it| it.code == SOURCE_RUNNING);
+        let source_runs = problem.is_some_and(|it| it.code == FaultCode::SourceRunning);
         let is_exclusive = self.has(Feature::GuardedImports) && !plan.spec.new_identity;
         let (why, hint) = if entry.rollback.is_some() || entry.cutover.abort.is_some() {
             ("is being rolled back", "complete the rollback first")

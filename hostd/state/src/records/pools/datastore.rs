@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, PoolId, VmId, VolumeId};
 use api::pools::{Datastore, DatastoreAccess, DatastoreHost, PoolKind, SharedLun};
@@ -241,7 +242,7 @@ impl State {
             format!("host `{}`", it.name)
         });
         Some(Condition {
-            code: "waits_for_fence".to_owned(),
+            code: FaultCode::WaitsForFence,
             cause: format!("{host} has not been fenced from pool `{}` yet", pool.name),
             since: revocation.since,
             next: "the VM starts once that host can no longer write; if this persists, check \

@@ -4,6 +4,7 @@ mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{
     BackupId, BackupTargetId, HostId, NetworkId, ProjectId, RecoveryPlanId, SiteId, TaskId, VmId,
@@ -442,7 +443,7 @@ impl State {
         let mut sites = self.sites().filter(|it| it.outbound == target);
         match sites.find(|it| it.peer_level.is_some_and(|level| level < FLOOR)) {
             Some(site) => Err(Fault::new(
-                "not_ready",
+                FaultCode::NotReady,
                 format!("site `{}` runs a version before 0.6.0", site.name),
                 "update all hosts of that site",
             )),

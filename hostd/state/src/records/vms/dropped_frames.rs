@@ -3,9 +3,6 @@
 use api::units::Millis;
 use serde::{Deserialize, Serialize};
 
-/// The condition code of a VM whose frames anti-spoofing drops.
-pub const ANTI_SPOOFING_DROPS: &str = "anti_spoofing_drops";
-
 /// Why anti-spoofing drops a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]

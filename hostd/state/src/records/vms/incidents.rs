@@ -1,15 +1,11 @@
 //! Failures inside a VM that its process survives.
 
+use api::FaultCode;
 use api::units::Millis;
 use api::vms::VmPhase;
 use serde::{Deserialize, Serialize};
 
 use super::VmRecord;
-
-/// The condition code of a VM whose guest has crashed and may be writing its own dump.
-pub const GUEST_CRASHED: &str = "guest_crashed";
-/// The condition code of a VM with a virtual device that has stopped until the guest resets it.
-pub const DEVICE_STOPPED: &str = "device_stopped";
 
 /// A crash that a guest has announced, such as a blue screen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +29,11 @@ impl VmRecord {
     /// Whether a failure of the VM's storage, TPM or folders would become its condition. Such a
     /// failure replaces an incident, because it may be the cause or may block the guest's dump.
     pub fn accepts_failures(&self) -> bool {
-        let code = self.condition.as_ref().map(|it| it.code.as_str());
-        matches!(code, None | Some(GUEST_CRASHED | DEVICE_STOPPED))
+        let code = self.condition.as_ref().map(|it| &it.code);
+        matches!(
+            code,
+            None | Some(FaultCode::GuestCrashed | FaultCode::DeviceStopped)
+        )
     }
 
     /// The crash that the guest has announced in its current run.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::units::Millis;
@@ -103,7 +104,7 @@ impl VmRecord {
     /// What its users are told while it leaves.
     pub(crate) fn leaves(&self) -> Option<Condition> {
         let fault = Fault::new(
-            "leaving_host",
+            FaultCode::LeavingHost,
             "the VM is paused while it is evacuated from a host in maintenance mode",
             "the VM resumes on another host automatically",
         );

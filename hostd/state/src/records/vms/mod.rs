@@ -39,6 +39,7 @@ mod tools;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api::FaultCode;
 use api::affinity::Affinity;
 use api::backing::Backing;
 use api::condition::Condition;
@@ -58,29 +59,18 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use self::changes::{Plug, PlugDevice};
-pub use self::dropped_frames::{ANTI_SPOOFING_DROPS, DropReason, DroppedFrames, NicDrops};
-pub use self::incidents::{DEVICE_STOPPED, GUEST_CRASHED, GuestCrash};
+pub use self::dropped_frames::{DropReason, DroppedFrames, NicDrops};
+pub use self::incidents::GuestCrash;
 use self::machine::Slots;
 use self::migration::{Leaving, Migrations};
 use self::seeds::CloudInitRecord;
 use self::snapshots::Snapshots;
-pub use self::tools::{MAY_BE_FROZEN, TOOLS_UNAVAILABLE, ToolsRecord};
+pub use self::tools::ToolsRecord;
 use crate::records::Fault;
 use crate::records::cpu::CpuProfile;
 use crate::records::memory::Homes;
 use crate::records::table::Record;
 use crate::records::volumes::moves::VmFilesLocation;
-
-/// The condition's code of a VM whose guest has panicked.
-pub const GUEST_PANICKED: &str = "guest_panicked";
-/// The condition's code of a VM whose guest writes what there is no room for.
-pub const NO_ROOM: &str = "no_room";
-
-/// The condition's code of a VM that waits until a disk works again.
-pub const DISK_FAILS: &str = "disk_fails";
-
-/// The condition's code of a VM whose guest hangs.
-pub const GUEST_HANGS: &str = "guest_hangs";
 
 /// How a VM that is wanted down shall come down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -375,19 +365,21 @@ impl VmRecord {
     /// Whether its condition is that its guest has panicked.
     pub fn has_panicked(&self) -> bool {
         let condition = self.condition.as_ref();
-        condition.is_some_and(|condition| condition.code == GUEST_PANICKED)
+        condition.is_some_and(|condition| condition.code == FaultCode::GuestPanicked)
     }
 
     /// It stands for want of room or for a disk that fails, as far as anybody was told.
     pub fn waits_for_disk(&self) -> bool {
         let condition = self.condition.as_ref();
-        condition.is_some_and(|condition| matches!(&*condition.code, NO_ROOM | DISK_FAILS))
+        condition.is_some_and(|condition| {
+            matches!(condition.code, FaultCode::NoRoom | FaultCode::DiskFails)
+        })
     }
 
     /// Its guest hangs, as far as anybody was told.
     pub fn hangs(&self) -> bool {
         let condition = self.condition.as_ref();
-        condition.is_some_and(|condition| condition.code == GUEST_HANGS)
+        condition.is_some_and(|condition| condition.code == FaultCode::GuestHangs)
     }
 
     /// Its process is to end, for it to be started again.
@@ -467,12 +459,12 @@ impl VmRecord {
         let missing = missing.collect::<Vec<_>>().join(", ");
         let (code, cause, next) = match turn.over {
             false => (
-                "waits_for_vms",
+                FaultCode::WaitsForVms,
                 format!("the VM is waiting for {missing} to start"),
                 "the VM starts when its dependencies are healthy or after a timeout; start it manually to skip the wait",
             ),
             true => (
-                "started_without",
+                FaultCode::StartedWithout,
                 format!("the VM was started without its dependency {missing}"),
                 "check why the dependency is not running; this VM may need a restart afterwards",
             ),

@@ -7,11 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::VmRecord;
 
-/// The condition code of a VM that runs without the VMware Tools that it should have.
-pub const TOOLS_UNAVAILABLE: &str = "vmware_tools_unavailable";
-/// The condition code of a VM whose guest has not confirmed the end of a freeze.
-pub const MAY_BE_FROZEN: &str = "guest_may_be_frozen";
-
 /// A VM's guestinfo, and the state of VMware Tools in its current boot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -5,6 +5,7 @@ pub mod on_demand;
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, PoolId, TaskId, VmId, VolumeId};
@@ -19,9 +20,6 @@ use self::on_demand::{Content, OnDemand};
 use crate::records::files::Files;
 use crate::records::table::Record;
 use crate::records::{Fault, Feature, Gather, State, VmRecord};
-
-/// The condition's code of a volume that an old cluster may have changed after all that this one knows.
-pub(crate) const UNSEEN: &str = "volume_unseen";
 
 /// A part of an image that is an image itself: a disk in an OVA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -180,7 +178,7 @@ impl VolumeRecord {
             cloning: Cloning::Full,
             phase: VolumePhase::Failed,
             condition: Some(Condition {
-                code: "volume_lost".to_owned(),
+                code: FaultCode::VolumeLost,
                 cause: "the volume was stored on a host that was removed".to_owned(),
                 since,
                 next: "delete the VM's snapshots, detach the disk, then delete the volume"
@@ -196,7 +194,7 @@ impl VolumeRecord {
     /// Whether its files may be others than the state knows: nobody uses it before its host has looked at them.
     pub fn is_unseen(&self) -> bool {
         let condition = self.condition.as_ref();
-        condition.is_some_and(|condition| condition.code == UNSEEN)
+        condition.is_some_and(|condition| condition.code == FaultCode::VolumeUnseen)
     }
 
     /// The size it has, or is about to have.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, PoolId, TaskId, VmId};
 use api::pools::VmStateHome;
@@ -134,7 +135,7 @@ impl State {
         let cause = format!("the VM's UEFI variables and TPM state are still in {place}");
         let names = [when, first.name.as_str(), &flag];
         let refused = Reason::FirmwareLeftBehind.refusal_with(self, cause, &names);
-        Some(refused.condition("firmware_state_not_moved", files.since))
+        Some(refused.condition(FaultCode::FirmwareStateNotMoved, files.since))
     }
 
     /// The volumes that are being copied within their pool.

@@ -2,6 +2,7 @@
 
 pub(crate) mod reachability;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::hosts::{Host, HostPhase};
 use api::images::Image;
@@ -285,7 +286,7 @@ impl State {
     /// A host as the API shows it; `voting` is for the caller to fill in.
     pub fn host_view(&self, host: &HostRecord) -> Host {
         let condition = host.silent_since.map(|since| Condition {
-            code: "host_silent".to_owned(),
+            code: FaultCode::HostSilent,
             cause: format!("host `{}` is unreachable from the other hosts", host.name),
             since,
             next: "check the host's power, network and console; its VMs may still be running"
@@ -342,7 +343,7 @@ impl State {
             fingerprint: applicant.fingerprint.clone(),
             memory_promised: Mib(0),
             condition: Some(Condition {
-                code: "host_pending".to_owned(),
+                code: FaultCode::HostPending,
                 cause: format!(
                     "host `{}` at {} has requested to join",
                     applicant.name,

@@ -1,5 +1,6 @@
 //! What the views of VMs and pools show while a host is unreachable. None of it is stored.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::HostId;
 use api::units::Millis;
@@ -20,7 +21,7 @@ impl State {
             false => "restore the host; the VM does not restart on another host",
         };
         Some(Condition {
-            code: "host_unreachable".to_owned(),
+            code: FaultCode::HostUnreachable,
             cause: "the VM's host is unreachable, so the VM may or may not be running".to_owned(),
             since,
             next: next.to_owned(),

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, NetworkId, VmId};
 use api::security_groups::NicSecurity;
 use api::vms::Nic;
 
-use crate::records::vms::{ANTI_SPOOFING_DROPS, DropReason, NicDrops};
+use crate::records::vms::{DropReason, NicDrops};
 use crate::records::{Fault, Feature, Reason, State, VmRecord, VmReport};
 
 /// Longer than the longest interval between router advertisements (RFC 4861 §6.2.1).
@@ -140,7 +141,7 @@ pub(crate) fn condition(state: &State, vm: &VmRecord) -> Option<Condition> {
     };
     let cause = format!("on NIC {mac}, anti-spoofing drops {frames}");
     let fault = Fault {
-        code: ANTI_SPOOFING_DROPS.to_owned(),
+        code: FaultCode::AntiSpoofingDrops,
         ..Fault::from(remedy.refusal_with(state, cause, &[vm.name.as_str(), mac]))
     };
     Some(fault.condition(dropped.since))

@@ -1,5 +1,6 @@
 //! How a VM can leave a host in maintenance mode, or why it stays.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::HostId;
 
@@ -67,24 +68,24 @@ pub(crate) fn why(
     }
     let (code, cause, next) = match (state.roams(vm), state.roams(&suspended(vm))) {
         (Err(bound), _) => (
-            "bound_to_host",
+            FaultCode::BoundToHost,
             bound.message,
             "stop the VM before powering off the host",
         ),
         (Ok(()), Err(_)) => (
-            "bound_to_host",
+            FaultCode::BoundToHost,
             "the VM has no volume, so its state cannot be saved to a shared pool".to_owned(),
             "reboot the VM to restart it on another suitable host, or stop it",
         ),
         (Ok(()), Ok(())) => match way_out(state, vm) {
             Ok(_) => (
-                "waits_to_leave",
+                FaultCode::WaitsToLeave,
                 "the VM is waiting for other evacuations, or for its images to be copied"
                     .to_owned(),
                 "the VM will be evacuated automatically",
             ),
             Err(refused) => (
-                "waits_to_leave",
+                FaultCode::WaitsToLeave,
                 refused.message,
                 "the VM will be evacuated as soon as possible; stop it if you do not want to wait",
             ),
@@ -103,10 +104,14 @@ pub(crate) fn is_live(state: &State, vm: &VmRecord) -> bool {
 pub(crate) fn migration_status(state: &State, vm: &VmRecord) -> Fault {
     let mut next = "wait for the automatic migration, or stop the VM".to_owned();
     let (code, cause) = match verdict::destination(state, vm, None, Reserve::Use) {
-        _ if vm.migrations.active.is_some() => {
-            ("leaving_host", "the VM is being live-migrated".to_owned())
-        }
-        Ok(_) => ("waits_to_leave", "other VMs migrate first".to_owned()),
+        _ if vm.migrations.active.is_some() => (
+            FaultCode::LeavingHost,
+            "the VM is being live-migrated".to_owned(),
+        ),
+        Ok(_) => (
+            FaultCode::WaitsToLeave,
+            "other VMs migrate first".to_owned(),
+        ),
         Err(refused) => {
             let mut copied = verdict::local_volumes(state, vm).chain(migration::volumes(state, vm));
             if copied.next().is_some() {
@@ -114,7 +119,7 @@ pub(crate) fn migration_status(state: &State, vm: &VmRecord) -> Fault {
                         moving the disks to a shared pool or stopping the VM also helps"
                     .to_owned();
             }
-            ("waits_to_leave", refused.message)
+            (FaultCode::WaitsToLeave, refused.message)
         }
     };
     Fault::new(code, cause, next)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::FaultCode;
 use api::failover::OnHostLoss;
 use api::ids::{HostId, VmId};
 use api::placement::Placement;
@@ -13,23 +14,19 @@ use crate::rules::{can, hosts, placement, reserve};
 
 /// With fewer hosts there is no majority once one is lost, and nobody could decide to start its VMs elsewhere.
 pub(crate) const HOSTS_MIN: usize = 3;
-/// The condition's code of a VM that found no other host.
-pub(crate) const HOST_LOST: &str = "host_lost";
-/// The code of a VM that ran without a lease on a host that was removed, and may still run there.
-pub(crate) const HOST_REMOVED: &str = "host_removed";
 
 impl VmRecord {
     /// Whether the VM may still run on a host that was removed. Only a user starts it.
     pub fn may_run_elsewhere(&self) -> bool {
-        self.suffers_from(HOST_REMOVED)
+        self.suffers_from(FaultCode::HostRemoved)
     }
 
     /// Whether its condition is that its host is lost and no other one can have it.
     pub fn is_stranded(&self) -> bool {
-        self.suffers_from(HOST_LOST)
+        self.suffers_from(FaultCode::HostLost)
     }
 
-    pub(crate) fn suffers_from(&self, code: &str) -> bool {
+    pub(crate) fn suffers_from(&self, code: FaultCode) -> bool {
         let condition = self.condition.as_ref();
         condition.is_some_and(|condition| condition.code == code)
     }

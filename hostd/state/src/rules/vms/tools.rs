@@ -1,9 +1,9 @@
 //! Which hosts can run a VM with VMware Tools, and the conditions that concern the guest agent.
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::HostId;
 
-use crate::records::vms::{MAY_BE_FROZEN, TOOLS_UNAVAILABLE};
 use crate::records::{Fault, HostRecord, Refused, State, VmRecord};
 
 impl HostRecord {
@@ -33,7 +33,7 @@ impl VmRecord {
     pub fn frozen_condition(&self) -> Option<Condition> {
         let since = self.frozen_since?;
         let fault = Fault::new(
-            MAY_BE_FROZEN,
+            FaultCode::GuestMayBeFrozen,
             "the guest has not confirmed the thaw of its file systems, so they may still be frozen",
             "run `fsfreeze --unfreeze` in the guest, restart its agent or VMware Tools and take a \
              snapshot; or restart the VM",
@@ -45,7 +45,7 @@ impl VmRecord {
     pub(crate) fn tools_condition(&self) -> Option<Condition> {
         (self.tools.waived && self.is_up()).then(|| {
             let fault = Fault::new(
-                TOOLS_UNAVAILABLE,
+                FaultCode::VmwareToolsUnavailable,
                 "the VM was started without VMware Tools and guestinfo, because no available host \
                  supported them",
                 "move the VM to a host that supports VMware Tools, and restart it there",

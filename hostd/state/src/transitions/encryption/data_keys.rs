@@ -1,5 +1,6 @@
 //! Assigns data keys to objects, records their labels, and forgets keys that nothing uses.
 
+use api::FaultCode;
 use api::ids::{ImageId, VmId, VolumeId};
 use api::volumes::{Cloning, VolumePhase};
 
@@ -197,7 +198,7 @@ pub(crate) fn volume_found(
     // Whoever can write to the storage must not be able to turn encryption off.
     if was_encrypted && label.is_none() && volume.phase == VolumePhase::Ready {
         let fault = Fault::new(
-            "volume_changed",
+            FaultCode::VolumeChanged,
             "the volume has no key label: it was decrypted later, or the label was lost",
             "the files are untouched; to use them as they are, see `lqx pool findings`",
         );

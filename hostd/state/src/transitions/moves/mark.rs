@@ -3,13 +3,13 @@
 //! The host writes it before it reports the new copy as synchronized, and removes it before it
 //! disturbs that copy. A mark can outlast its move, so it never causes a deletion.
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId};
 use api::volumes::VolumePhase;
 
 use crate::records::volumes::moves::{Attempt, Move, MoveMark, MoveStage};
 use crate::records::{Fault, Feature, VolumeRecord};
 use crate::rules::volumes;
-pub(crate) use crate::rules::volumes::MOVED;
 use crate::transitions::Step;
 use crate::transitions::volumes::held;
 
@@ -20,9 +20,8 @@ impl MoveMark {
     /// Why a volume with this mark is held.
     pub fn fault(&self) -> Fault {
         if self.0 == UNFINISHED {
-            let code = MOVED.to_owned();
             return Fault {
-                code,
+                code: FaultCode::VolumeMoved,
                 ..volumes::fault()
             };
         }
@@ -31,7 +30,7 @@ impl MoveMark {
             _ => "other storage".to_owned(),
         };
         Fault::new(
-            MOVED,
+            FaultCode::VolumeMoved,
             format!("the volume was being moved to {place}, so this copy may lack later writes"),
             "adopt the copy that `lqx pool findings` lists there; if it is lost or the move \
                    never ended, use this one with `lqx volume accept`",

@@ -16,6 +16,7 @@ mod layers;
 pub mod mark;
 mod queue;
 
+use api::FaultCode;
 use api::folders::VolumeKind;
 use api::ids::{HostId, PoolId, TaskId, VolumeId};
 use api::pools::Fencing;
@@ -275,7 +276,7 @@ pub(crate) fn cancellation(state: &State) -> Fault {
 
 fn interrupted(cause: &str) -> Fault {
     Fault::new(
-        "wrong_phase",
+        FaultCode::WrongPhase,
         cause,
         "the volume stays where it was; repeat the move if needed",
     )

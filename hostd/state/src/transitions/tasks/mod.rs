@@ -10,10 +10,9 @@ use api::events::{ChangeOp, Noun};
 use api::ids::TaskId;
 use api::tasks::{Task, TaskKind, TaskPhase};
 use api::units::{Millis, Percent};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 use uuid::Uuid;
 
-use crate::records::refused::code_named;
 use crate::records::{Fault, Feature, Problem, Reason, Refused, State};
 use crate::transitions::Step;
 
@@ -270,7 +269,7 @@ impl Fault {
 
 /// A condition as the error of a task. A code that the API does not have becomes the reason.
 pub(crate) fn error_of(condition: &api::condition::Condition) -> ApiError {
-    let code = code_named(&condition.code);
+    let code = condition.code.error_code();
     ApiError {
         reason: match code {
             Some(_) => condition.reason.clone(),
@@ -287,15 +286,21 @@ pub(crate) fn error_of(condition: &api::condition::Condition) -> ApiError {
 
 /// The API's error code for a reason. The result is stored, so a change needs a cluster level.
 fn class_of(reason: &str) -> Option<ErrorCode> {
-    Some(match reason {
-        "no_space" | "no_free_slot" => ErrorCode::Exhausted,
-        "volume_in_use" => ErrorCode::InUse,
-        "pool_away" | "vm_silent" | "guest_silent" | "image_unreachable" => ErrorCode::Unavailable,
-        "transfer_interrupted" | "upload_interrupted" => ErrorCode::Unavailable,
-        "migration_refused" | "not_migratable" | "not_removable" | "not_savable" => {
+    Some(match FaultCode::parse(reason) {
+        FaultCode::NoSpace | FaultCode::NoFreeSlot => ErrorCode::Exhausted,
+        FaultCode::VolumeInUse => ErrorCode::InUse,
+        FaultCode::PoolAway
+        | FaultCode::VmSilent
+        | FaultCode::GuestSilent
+        | FaultCode::ImageUnreachable => ErrorCode::Unavailable,
+        FaultCode::TransferInterrupted | FaultCode::UploadInterrupted => ErrorCode::Unavailable,
+        FaultCode::MigrationRefused
+        | FaultCode::NotMigratable
+        | FaultCode::NotRemovable
+        | FaultCode::NotSavable => ErrorCode::WrongPhase,
+        FaultCode::SourceRunning | FaultCode::SourceChanged | FaultCode::VmmOutdated => {
             ErrorCode::WrongPhase
         }
-        "source_running" | "source_changed" | "vmm_outdated" => ErrorCode::WrongPhase,
         _ => return None,
     })
 }

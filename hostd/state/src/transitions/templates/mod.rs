@@ -15,6 +15,7 @@ mod live;
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, ImageId, TaskId, TemplateId, VmId, VolumeId};
 use api::images::{ImageFormat, ImageKind, ImagePhase};
@@ -127,7 +128,7 @@ impl State {
         let is_ready = |id| (self.image(id)).is_some_and(|it| it.phase == ImagePhase::Ready);
         let lost = template.disks.iter().position(|it| !is_ready(it.image))?;
         Some(Condition {
-            code: "image_lost".to_owned(),
+            code: FaultCode::ImageLost,
             cause: format!("the image of the template's disk {lost} was lost"),
             since: template.created_at,
             next: "delete the template and create it again".to_owned(),
@@ -284,7 +285,7 @@ pub(crate) fn proceed(step: &mut Step<'_>) {
 
 fn fault(cause: String) -> Fault {
     Fault::new(
-        "template_failed",
+        FaultCode::TemplateFailed,
         cause,
         "delete the template and create it again",
     )

@@ -9,6 +9,7 @@ pub(crate) mod links;
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::events::{ChangeOp, Event, Noun};
 use api::ids::{ImageId, TaskId, TemplateId, VmId, VolumeId};
 use api::images::ImagePhase;
@@ -115,7 +116,7 @@ pub(crate) fn delete_image(
     let outcome = done(step, task, TaskKind::ImageDelete, id.0)?;
     if image.phase == ImagePhase::Uploading {
         let cause = "the image was deleted before it was complete";
-        let fault = Fault::new("wrong_phase", cause, "upload the image again");
+        let fault = Fault::new(FaultCode::WrongPhase, cause, "upload the image again");
         images::observed(step, id, &Report::Failed(fault), None)?;
     }
     enter(step, ObjectKind::Image, id.0, None);

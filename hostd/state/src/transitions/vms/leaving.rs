@@ -10,6 +10,7 @@
 //! host only with the report that its process has ended, so it never runs twice. What could not leave is not tried again by itself, for each
 //! try has its guest stand. One that is started anew anyway is started elsewhere.
 
+use api::FaultCode;
 use api::ids::{HostId, VmId};
 use api::vms::VmPhase;
 
@@ -199,7 +200,7 @@ pub(super) fn stays(step: &mut Step<'_>, from: HostId, vm: VmId, cause: String) 
     let is_bound =
         state.has(Feature::LiveStorage) && state.vm(vm).is_some_and(|vm| state.roams(vm).is_err());
     let fault = Fault::new(
-        "could_not_leave",
+        FaultCode::CouldNotLeave,
         cause,
         if is_bound { NEXT_IF_BOUND } else { NEXT },
     );

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::failover::{Failover, OnHostLoss};
 use api::ids::{HostId, PoolId, VmId};
@@ -16,7 +17,7 @@ use api::vms::{VmExit, VmIntent, VmPhase};
 use super::{life, observed, order, plug};
 use crate::records::state::LEAP;
 use crate::records::{Fault, Feature, Gather, HostRecord, Outcome, Refused, State, VmRecord};
-use crate::rules::vms::failover::{self, HOST_LOST, HOST_REMOVED, rescue};
+use crate::rules::vms::failover::{self, rescue};
 use crate::rules::{legacy, placement};
 use crate::transitions::pools::datastore::fencing;
 use crate::transitions::{Step, intents};
@@ -196,7 +197,7 @@ fn was_up(step: &mut Step<'_>, vm: &mut VmRecord, gone: &HostRecord) {
         Ok(refuge) => {
             go_to(step, vm, gone.id, refuge);
             let lease = Fault::new(
-                "lease_not_over",
+                FaultCode::LeaseNotOver,
                 format!(
                     "host `{}` was removed and may run the VM until its lease expires",
                     gone.name
@@ -238,7 +239,7 @@ pub(crate) fn doubt(step: &mut Step<'_>, founder: HostId) {
     let doubtful = |vm: &&VmRecord| vm.phase != VmPhase::Deleting && !known(vm);
     let doubtful: Vec<_> = step.state.vms().filter(doubtful).cloned().collect();
     let why = Fault::new(
-        HOST_REMOVED,
+        FaultCode::HostRemoved,
         "the cluster was recovered, and a former host may still be running the VM",
         "make sure that the former hosts are powered off, then start the VM",
     );
@@ -259,7 +260,7 @@ pub(crate) fn doubt(step: &mut Step<'_>, founder: HostId) {
 /// Why a VM is down that nobody but a user starts.
 fn removed(gone: &HostRecord) -> Fault {
     Fault::new(
-        HOST_REMOVED,
+        FaultCode::HostRemoved,
         format!(
             "host `{}` was removed and may still be running the VM if it is only isolated",
             gone.name
@@ -312,7 +313,7 @@ pub(crate) fn pool_lost(
         } else {
             go_to(step, &mut vm, host, refuge);
             let fault = Fault::new(
-                "pool_lost",
+                FaultCode::PoolLost,
                 format!("host `{from}` lost access to pool `{name}`"),
                 "the VM starts on its new host within seconds of being confirmed stopped on the old host",
             );
@@ -346,7 +347,7 @@ fn strand(step: &Step<'_>, vm: &mut VmRecord, lost: &Name, refused: &Refused, ne
     );
     let since = vm.condition.as_ref().filter(|_| vm.is_stranded());
     vm.condition = Some(Condition {
-        code: HOST_LOST.to_owned(),
+        code: FaultCode::HostLost,
         cause,
         since: since.map_or(step.at, |condition| condition.since),
         next: next.to_owned(),

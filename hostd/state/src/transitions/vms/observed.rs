@@ -8,12 +8,12 @@ use api::names::Name;
 use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::{OnCrash, OnPanic, VmExit, VmIntent, VmPhase, Watchdog};
-use api::{ApiError, ErrorCode};
+use api::{ApiError, ErrorCode, FaultCode};
 
 use super::life::get;
 use super::{apply, guestinfo, leaving, order, plug, removal, windows};
-use crate::records::vms::{DEVICE_STOPPED, DroppedFrames, GUEST_CRASHED, GuestCrash};
-use crate::records::vms::{DISK_FAILS, GUEST_HANGS, GUEST_PANICKED, NO_ROOM, StopMode, Want};
+use crate::records::vms::{DroppedFrames, GuestCrash};
+use crate::records::vms::{StopMode, Want};
 use crate::records::{Fault, Outcome, Problem, Reason, Refused, VmRecord, VmReport};
 use crate::rules::conflicts::Operation;
 use crate::rules::vms::{failover, hardware, pci_slots};
@@ -69,7 +69,7 @@ pub(crate) fn observed(
         (VmPhase::Running | VmPhase::Paused, VmReport::LocksLost) => {
             let is_fenced = step.state.is_fenced_off(&vm);
             let fault = Fault {
-                code: LOCKS_LOST.to_owned(),
+                code: FaultCode::LocksLost,
                 cause: if is_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned(),
                 next: Reason::HostFenced.hint().to_owned(),
                 reason: Reason::HostFenced.stored(step.state).filter(|_| is_fenced),
@@ -83,7 +83,7 @@ pub(crate) fn observed(
             if vm
                 .condition
                 .as_ref()
-                .is_some_and(|it| it.code == LOCKS_LOST) =>
+                .is_some_and(|it| it.code == FaultCode::LocksLost) =>
         {
             let was_fenced =
                 vm.condition.as_ref().and_then(Problem::reason) == Some(Reason::HostFenced);
@@ -114,7 +114,7 @@ pub(crate) fn observed(
             if vm.accepts_failures() =>
         {
             let fault = Fault::new(
-                TPM_FAILED,
+                FaultCode::TpmFailed,
                 format!("the virtual TPM failed: {cause}"),
                 "restart the VM; the TPM's state is preserved",
             );
@@ -124,7 +124,7 @@ pub(crate) fn observed(
             if vm.accepts_failures() =>
         {
             let fault = Fault::new(
-                FOLDER_FAILED,
+                FaultCode::FolderFailed,
                 format!("a shared folder failed: {cause}"),
                 "restart the VM; the folder's contents are preserved",
             );
@@ -132,7 +132,7 @@ pub(crate) fn observed(
         }
         (VmPhase::Running | VmPhase::Paused, VmReport::NoRoom) if vm.accepts_failures() => {
             let fault = Fault::new(
-                NO_ROOM,
+                FaultCode::NoRoom,
                 "VM paused: its host or storage pool is out of space",
                 "free up space; the VM resumes within seconds and no data is lost",
             );
@@ -151,7 +151,7 @@ pub(crate) fn observed(
                 }
             };
             let fault = Fault::new(
-                DISK_FAILS,
+                FaultCode::DiskFails,
                 format!("VM paused after a disk I/O error: {cause}"),
                 next,
             );
@@ -249,7 +249,7 @@ fn keeps_running(step: &mut Step<'_>, vm: &mut VmRecord, seconds: u64) {
 
 /// Records a crash or the state of the devices. Returns whether the record has changed.
 fn incident(vm: &mut VmRecord, report: &VmReport, at: Millis) -> bool {
-    let code = vm.condition.as_ref().map(|it| it.code.as_str());
+    let code = vm.condition.as_ref().map(|it| &it.code);
     let fault = match report {
         _ if !vm.accepts_incidents() => return false,
         VmReport::GuestCrashed { cause } if !vm.knows_crash(cause) => {
@@ -265,27 +265,19 @@ fn incident(vm: &mut VmRecord, report: &VmReport, at: Millis) -> bool {
                 return true;
             }
             let next = "let the guest finish its dump; reset the VM if it does not restart";
-            Some(Fault::new(GUEST_CRASHED, text, next))
+            Some(Fault::new(FaultCode::GuestCrashed, text, next))
         }
         VmReport::DeviceStopped { cause } if code.is_none() => Some(Fault::new(
-            DEVICE_STOPPED,
+            FaultCode::DeviceStopped,
             format!("a virtual device has stopped: {cause}"),
             "reset the device in the guest or restart the VM, and save `lqx vm report`",
         )),
-        VmReport::DevicesRecovered if code == Some(DEVICE_STOPPED) => None,
+        VmReport::DevicesRecovered if code == Some(&FaultCode::DeviceStopped) => None,
         _ => return false,
     };
     vm.condition = fault.map(|it| it.condition(at));
     true
 }
-
-/// The condition's code of a VM whose TPM works no more.
-pub const TPM_FAILED: &str = "tpm_failed";
-
-/// The condition's code of a VM one of whose folders works no more.
-pub const FOLDER_FAILED: &str = "folder_failed";
-/// The condition's code of a VM that is restarted because its disks lost their locks.
-pub const LOCKS_LOST: &str = "locks_lost";
 
 const LOCKS_EXPIRED: &str = "the disk locks expired while the NFS server was unreachable";
 
@@ -300,11 +292,15 @@ fn hung(then: OnHang) -> Fault {
         }
         OnHang::Restart => "the VM restarts automatically",
     };
-    Fault::new(GUEST_HANGS, HANGS, next)
+    Fault::new(FaultCode::GuestHangs, HANGS, next)
 }
 
 fn panicked(next: &str) -> Fault {
-    Fault::new(GUEST_PANICKED, "the guest's kernel has panicked", next)
+    Fault::new(
+        FaultCode::GuestPanicked,
+        "the guest's kernel has panicked",
+        next,
+    )
 }
 
 /// Who waited for it to be on disk waits in vain.
@@ -401,7 +397,7 @@ fn not_resumed(step: &mut Step<'_>, vm: &mut VmRecord, cause: String) {
         return;
     }
     let fault = Fault::new(
-        "not_resumed",
+        FaultCode::NotResumed,
         cause,
         "fix the cause and start the VM again, or power it off to discard the saved state",
     );
@@ -447,29 +443,34 @@ fn crashed(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     let (code, cause) = match exit {
         VmExit::GuestPanic => match vm.current_crash() {
             Some(it) => (
-                GUEST_PANICKED,
+                FaultCode::GuestPanicked,
                 format!("the guest has crashed: {}", it.cause),
             ),
-            None => (GUEST_PANICKED, "the guest's kernel has panicked".to_owned()),
+            None => (
+                FaultCode::GuestPanicked,
+                "the guest's kernel has panicked".to_owned(),
+            ),
         },
         VmExit::Watchdog => (
-            "guest_watchdog",
+            FaultCode::GuestWatchdog,
             "the guest's watchdog timer expired".to_owned(),
         ),
-        VmExit::GuestHang => (GUEST_HANGS, HANGS.to_owned()),
+        VmExit::GuestHang => (FaultCode::GuestHangs, HANGS.to_owned()),
         VmExit::TripleFault => (
-            "guest_triple_fault",
+            FaultCode::GuestTripleFault,
             "the guest's CPU shut down (triple fault)".to_owned(),
         ),
-        VmExit::ProcessDied { status } => {
-            ("process_died", format!("the VM's process died: {status}"))
-        }
-        VmExit::VmmError { message } => {
-            ("vmm_error", format!("the VMM reported an error: {message}"))
-        }
-        other => ("ended", format!("the VM stopped: {other:?}")),
+        VmExit::ProcessDied { status } => (
+            FaultCode::ProcessDied,
+            format!("the VM's process died: {status}"),
+        ),
+        VmExit::VmmError { message } => (
+            FaultCode::VmmError,
+            format!("the VMM reported an error: {message}"),
+        ),
+        other => (FaultCode::Ended, format!("the VM stopped: {other:?}")),
     };
-    let fault = |next: &str| Fault::new(code, cause.clone(), next);
+    let fault = |next: &str| Fault::new(code.clone(), cause.clone(), next);
     let restarts = match exit {
         VmExit::GuestPanic => vm.on_panic == OnPanic::Restart,
         VmExit::Watchdog => vm.watchdog == Watchdog::Restart,
@@ -575,7 +576,7 @@ pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
             vm.stop = None;
             vm.restart_after_stop = false;
             vm.condition = Some(Condition {
-                code: "host_down".to_owned(),
+                code: FaultCode::HostDown,
                 cause: "the host went down while the VM was running".to_owned(),
                 since: step.at,
                 next: "the VM restarts automatically".to_owned(),

@@ -3,22 +3,26 @@
 //! Such a volume is failed, so no VM starts with it, until a user accepts or deletes it. Its layers
 //! match the state.
 
+use api::FaultCode;
 use api::ids::TaskId;
 use api::volumes::VolumePhase;
 
 use crate::records::volumes::moves::MoveMark;
 use crate::records::{Fault, Feature, Refused, State, VolumeRecord};
 use crate::rules;
-pub use crate::rules::volumes::UNCONFIRMED;
-use crate::transitions::moves::mark::{self, MOVED};
-use crate::transitions::{Step, intents};
+use crate::transitions::Step;
+use crate::transitions::moves::mark;
 
 impl VolumeRecord {
     /// Whether the volume has failed because its pool lacks it, or holds something else.
     pub(crate) fn is_mismatched(&self) -> bool {
-        ["volume_lost", "volume_damaged", intents::VOLUME_CHANGED]
-            .iter()
-            .any(|it| self.has_failed_with(it))
+        [
+            FaultCode::VolumeLost,
+            FaultCode::VolumeDamaged,
+            FaultCode::VolumeChanged,
+        ]
+        .into_iter()
+        .any(|it| self.has_failed_with(it))
     }
 
     pub(crate) fn is_in_doubt(&self) -> bool {
@@ -57,14 +61,15 @@ pub(crate) fn accept(
         volume.on_demand = None;
         return Ok(());
     }
-    let is_known = state.has(Feature::HeldVolumes) || volume.has_failed_with(rules::volumes::CODE);
+    let is_known =
+        state.has(Feature::HeldVolumes) || volume.has_failed_with(FaultCode::VolumeIncomplete);
     if !volume.is_held() || !is_known {
         return Err(Refused::wrong_phase(
             format!("volume `{}` was not recovered as incomplete", volume.name),
             "wait for the volume's task, or check its condition",
         ));
     }
-    if volume.has_failed_with(MOVED) {
+    if volume.has_failed_with(FaultCode::VolumeMoved) {
         volume.moving = Some(mark::removal(volume, task));
     }
     (volume.phase, volume.condition) = (VolumePhase::Ready, None);

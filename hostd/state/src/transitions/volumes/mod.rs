@@ -21,6 +21,7 @@ pub mod held;
 pub mod on_demand;
 pub mod refresh;
 
+use api::FaultCode;
 use api::condition::Condition;
 use api::ids::{HostId, TaskId, VolumeId};
 use api::images::{ImageKind, ImagePhase};
@@ -33,7 +34,7 @@ use api::volumes::{Cloning, SIZE_MAX, VolumeCreate, VolumePhase, VolumeUpdate};
 
 use crate::records::files::Files;
 use crate::records::vms::snapshots::SnapshotAct;
-use crate::records::volumes::{Original, UNSEEN};
+use crate::records::volumes::Original;
 use crate::records::{
     self, Fault, Feature, HostRecord, ImageRecord, Outcome, Reason, Refused, Report, State,
     VmRecord, VolumeRecord,
@@ -262,7 +263,7 @@ pub(crate) fn fail(step: &mut Step<'_>, mut volume: VolumeRecord, fault: &Fault)
 /// What a volume held is not known any more: no copy comes of it.
 pub(crate) fn fail_copies(step: &mut Step<'_>, original: VolumeId, name: &Name) {
     let fault = Fault::new(
-        "original_changed",
+        FaultCode::OriginalChanged,
         format!("source volume `{name}` is no longer in the state that was being copied"),
         "check the source volume's condition, then clone the VM again",
     );
@@ -290,7 +291,7 @@ pub(crate) fn give_up_copy(step: &mut Step<'_>, mut copy: VolumeRecord, fault: &
 /// The condition of a volume until its host has checked it.
 pub(crate) fn unseen(since: Millis) -> Condition {
     Condition {
-        code: UNSEEN.to_owned(),
+        code: FaultCode::VolumeUnseen,
         cause: "the cluster or the pool was restored, so the volume's files may have changed"
             .to_owned(),
         since,
@@ -349,7 +350,7 @@ pub(crate) fn seen(
         }
     } else {
         let changed = Fault::new(
-            "volume_changed",
+            FaultCode::VolumeChanged,
             "the volume's files do not match the recovered state: snapshots were created or deleted later",
             "the files are untouched; power the VM off and run `lqx pool survey`",
         );
@@ -362,7 +363,7 @@ pub(crate) fn seen(
     });
     match hold {
         // A VM of the surviving host has never left this copy.
-        Some(why) if why.code == mark::MOVED && is_written => {
+        Some(why) if why.code == FaultCode::VolumeMoved && is_written => {
             volume.moving = Some(mark::removal(&volume, TaskId(id.0)));
             step.put_volume(volume);
         }

@@ -12,6 +12,7 @@
 //!
 //! Only the owning VM can read such a volume, so everything else that would read it is refused.
 
+use api::FaultCode;
 use api::ids::{HostId, VolumeId};
 use api::vms::Disk;
 use api::volumes::VolumePhase;
@@ -149,7 +150,7 @@ pub(crate) fn owner_removed(step: &mut Step<'_>, vm: &VmRecord) {
     let volumes = step.state.incomplete_volumes(vm);
     let volumes: Vec<VolumeRecord> = volumes.map(|(volume, _)| volume.clone()).collect();
     let fault = Fault::new(
-        "copy_incomplete",
+        FaultCode::CopyIncomplete,
         format!(
             "VM `{}` was removed before the volume's copy had finished",
             vm.name

@@ -1,5 +1,6 @@
 //! Runs that exceed the job queue, and restores during a run.
 
+use api::FaultCode;
 use hostd_state::apply::invariants;
 
 use super::*;
@@ -52,7 +53,10 @@ fn the_vms_beyond_a_full_queue_get_their_turn_and_a_restore_goes_first() {
 
     run(&mut world);
     assert_eq!(view(&world).waiting_vms.len(), 510);
-    assert_eq!(view(&world).condition.unwrap().code, "backup_missed");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::BackupMissed
+    );
     for vm in last {
         let task = world.state.backup_jobs().next().unwrap().task;
         apply_unchecked(&mut world, change(BackupChange::Cancel { task }));
@@ -144,7 +148,7 @@ fn a_restore_interrupts_a_prune_which_starts_again_afterwards() {
     world.ok(change(BackupChange::TargetPrune { target, task, host }));
     start(&mut world);
     begin_restore(&mut world, backup, as_copy());
-    let late = report(task, JobReport::Failed(fault("wrong_phase")));
+    let late = report(task, JobReport::Failed(fault(FaultCode::WrongPhase)));
     assert_refused(&mut world, late, "does not match");
     let job = commit(&mut world);
     assert!(world.state.next_backup_job(HOST).is_none());

@@ -1,5 +1,6 @@
 //! Shared folders, mapped security groups, and the status of a schedule.
 
+use api::FaultCode;
 use api::folders::VolumeKind;
 use hostd_state::transitions::sdn::SdnChange;
 use serde_json::{from_value, json};
@@ -143,7 +144,7 @@ fn a_restore_in_place_keeps_the_present_folder_and_replaces_it_unless_it_is_shar
 fn a_restore_that_fails_or_omits_folders_leaves_the_present_folder() {
     let (mut world, backup) = with_folder(8);
     begin_with_folder(&mut world, backup, in_place());
-    fail(&mut world, "exhausted");
+    fail(&mut world, FaultCode::Exhausted);
     assert_eq!(volume_phase(&world, NEW_FOLDER), VolumePhase::Deleting);
     assert_eq!(
         (folder_of(&world, WEB), name_of(&world, DOCS)),
@@ -213,7 +214,7 @@ fn a_schedule_shows_a_failed_backup_until_its_next_run() {
         Some(world.state.backup_schedule_view(schedule).condition?.cause)
     };
     run_schedule(&mut world);
-    fail(&mut world, "exhausted");
+    fail(&mut world, FaultCode::Exhausted);
     assert!(cause(&world).unwrap().contains("no backup of `web`"));
     run_schedule(&mut world);
     assert_eq!(cause(&world), None);

@@ -1,5 +1,6 @@
 //! Evacuations wait for running backups, and a backup whose VM moves anyway starts again.
 
+use api::FaultCode;
 use api::migration::{MigrationProgress, VmMigrate};
 use api::units::Millis;
 use hostd_state::apply::level::LEVEL;
@@ -88,7 +89,10 @@ fn a_backup_starts_again_wherever_a_migration_leaves_its_vm() {
     };
     for (host, reports) in [
         (BETA, vec![MigrationReport::Received, resumed]),
-        (HOST, vec![MigrationReport::Failed(fault("unavailable"))]),
+        (
+            HOST,
+            vec![MigrationReport::Failed(fault(FaultCode::Unavailable))],
+        ),
     ] {
         let (mut world, backup, job) = backing_up(LEVEL, vec![]);
         let spec = VmMigrate {
@@ -97,7 +101,10 @@ fn a_backup_starts_again_wherever_a_migration_leaves_its_vm() {
         };
         let (vm, task) = (DB, world.task());
         world.ok(Command::VmMigrate { vm, task, spec });
-        world.refused(report(job.task, JobReport::Failed(fault("unavailable"))));
+        world.refused(report(
+            job.task,
+            JobReport::Failed(fault(FaultCode::Unavailable)),
+        ));
         for report in reports {
             world.ok(Command::VmMigrationObserved { vm, task, report });
         }

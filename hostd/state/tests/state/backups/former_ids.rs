@@ -1,5 +1,6 @@
 //! A lost VM that is restored gets its former ID.
 
+use api::FaultCode;
 use api::projects::ObjectKind;
 use hostd_state::VmReport;
 use hostd_state::jobs::schedules::ScheduleChange;
@@ -128,7 +129,7 @@ fn a_failed_restore_can_be_repeated_with_the_same_result() {
     add_dependent(&mut world);
     lose_web(&mut world);
     assert_eq!(begin(&mut world, backup, as_copy()), WEB);
-    fail(&mut world, "unavailable");
+    fail(&mut world, FaultCode::Unavailable);
     world.ok(Command::VolumeRemoved { volume: NEW_VOLUME });
     assert!(world.state.vm(WEB).is_none() && world.vm(DB).start_after.is_empty());
     assert_eq!(restored(&mut world, backup, as_copy()), WEB);
@@ -204,7 +205,7 @@ fn a_vm_in_the_trash_has_its_identity_until_it_is_purged() {
         assert_refused(&mut world, command, &format!("lqx trash restore {WEB}"));
     }
     assert_eq!(begin(&mut world, backup, explicit_copy()), COPY);
-    fail(&mut world, "unavailable");
+    fail(&mut world, FaultCode::Unavailable);
     world.ok(Command::VolumeRemoved { volume: NEW_VOLUME });
 
     let (ids, task) = (vec![WEB.0], world.task());

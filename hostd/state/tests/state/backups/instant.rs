@@ -1,5 +1,6 @@
 //! Instant restores, single disks, attachments and boot tests.
 
+use api::FaultCode;
 use api::backups::{BackupDiskAttach, BackupDiskRestore};
 use api::units::Millis;
 use hostd_state::VmReport;
@@ -133,7 +134,10 @@ fn retention_skips_a_backup_that_a_copy_reads() {
 fn damage_that_a_copy_finds_marks_the_backup() {
     let (mut world, backup) = backed_up();
     restore_instantly(&mut world, backup);
-    let (progress, problem) = (CopyProgress::default(), Some(fault(DAMAGED)));
+    let (progress, problem) = (
+        CopyProgress::default(),
+        Some(fault(FaultCode::ChecksumMismatch)),
+    );
     copy_report(&mut world, CopyReport::Progress { progress, problem });
     assert_eq!(phase(&world, backup), Some(VmBackupPhase::Damaged));
 }
@@ -178,7 +182,7 @@ fn a_single_disk_becomes_a_volume_only_if_its_job_succeeds() {
         assert_refused(&mut world, adopt, "is being restored");
         match succeeds {
             true => finish_all(&mut world),
-            false => assert_eq!(fail(&mut world, "unavailable"), ids.task),
+            false => assert_eq!(fail(&mut world, FaultCode::Unavailable), ids.task),
         }
         assert_eq!(volume_phase(&world, NEW_VOLUME), expected);
         assert_eq!(has_contents(&world), succeeds);

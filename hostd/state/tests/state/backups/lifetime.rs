@@ -1,5 +1,6 @@
 //! Backups that outlive their VM, their target or their cluster.
 
+use api::FaultCode;
 use api::configuration_backups::ConfigurationBackupSet;
 use api::projects::ObjectKind;
 use api::units::Millis;
@@ -149,7 +150,7 @@ fn a_configuration_backup_is_due_after_its_interval_or_soon_after_a_failure() {
     let set = json!({"target": "vault", "passphrase": "battery staple"});
     run(&mut world, from_value(set).unwrap());
     assert_eq!(due(&world), [false; 4]);
-    fail(&mut world, "unavailable");
+    fail(&mut world, FaultCode::Unavailable);
     assert_eq!(due(&world), [true, false, true, true]);
 
     run(&mut world, ConfigurationBackupSet::default());

@@ -1,5 +1,6 @@
 //! Backups in the trash, and the backups of a VM in the trash.
 
+use api::FaultCode;
 use api::projects::ObjectKind;
 
 use super::*;
@@ -100,7 +101,7 @@ fn the_backups_of_a_target_are_purged_in_one_job_and_return_if_it_fails() {
     };
     let task = purge(world);
     assert_eq!(world.state.backup_jobs().count(), 1);
-    fail(world, "unavailable");
+    fail(world, FaultCode::Unavailable);
     assert!(error(world, task).contains("not every entry could be purged"));
     assert_eq!(world.state.trash_entries().count(), 2);
 

@@ -1,6 +1,6 @@
 //! A restore in place keeps the state that it replaces.
 
-use api::ErrorCode;
+use api::{ErrorCode, FaultCode};
 use serde_json::{from_value, json};
 
 use super::*;
@@ -82,7 +82,7 @@ fn a_failed_restore_leaves_no_point() {
     let (mut world, backup) = backed_up();
     begin_restore(&mut world, backup, keeping(true));
     finish(&mut world);
-    fail(&mut world, "unavailable");
+    fail(&mut world, FaultCode::Unavailable);
     finish(&mut world);
     assert!(world.vm(WEB).snapshots.taken.is_empty());
     assert!(!world.state.is_trashed(DATA.0));
@@ -92,7 +92,10 @@ fn a_failed_restore_leaves_no_point() {
 fn damaged_disks_stop_a_restore_only_if_it_would_lose_a_tpm() {
     for ((mut world, backup), proceeds) in [(backed_up(), true), (with_tpm(), false)] {
         begin_restore(&mut world, backup, keeping(false));
-        world.ok(undo_points::report(&world, Report::Failed(fault("io"))));
+        world.ok(undo_points::report(
+            &world,
+            Report::Failed(fault(FaultCode::parse("io"))),
+        ));
         assert_eq!(world.state.next_backup_job(HOST).is_some(), proceeds);
     }
 }

@@ -3,6 +3,7 @@
 mod devices;
 mod vms;
 
+use api::FaultCode;
 use api::affinity::Affinity;
 use api::appliances::*;
 use api::failover::{OnHang, RestartPriority};
@@ -76,7 +77,7 @@ fn report() -> impl Strategy<Value = Report> + Clone {
     prop_oneof![
         1 => any::<u8>().prop_map(|p| Report::Progress(Percent(p))),
         4 => Just(Report::Ready),
-        1 => Just(Report::Failed(fault("exhausted"))),
+        1 => Just(Report::Failed(fault(FaultCode::Exhausted))),
     ]
 }
 
@@ -170,7 +171,7 @@ fn volume_command() -> impl Strategy<Value = Command> {
             Command::VolumeGrow { volume, task, update }
         }),
         2 => (volume(), 0u64..5, any::<bool>()).prop_map(|(volume, size, fails)| {
-            let fault = fails.then(|| fault("exhausted"));
+            let fault = fails.then(|| fault(FaultCode::Exhausted));
             Command::VolumeGrown { volume, size: Mib(size), fault }
         }),
         1 => (volume(), prop::collection::vec(1u32..4, 0..3), 0u64..5).prop_map(|(volume, overlays, size)| {

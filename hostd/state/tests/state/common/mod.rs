@@ -1,5 +1,6 @@
 //! A small world to try commands in: readable ids, a clock that steps, invariants checked after every command.
 
+use api::FaultCode;
 use api::hosts::Inventory;
 use api::ids::*;
 use api::images::{ImageCreate, ImageFormat, ImageKind};
@@ -399,7 +400,7 @@ pub fn away(host: HostId) -> [Command; 2] {
     [Command::HostSilent { host }, Command::HostHeard { host }]
 }
 
-pub fn fault(code: &str) -> Fault {
+pub fn fault(code: FaultCode) -> Fault {
     Fault::new(code, "it did not work", "look at the log")
 }
 

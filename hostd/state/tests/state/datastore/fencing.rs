@@ -1,5 +1,6 @@
 //! Metadata ownership, and the fence that precedes taking anything from a host.
 
+use api::FaultCode;
 use api::failover::OnHostLoss;
 use api::units::Millis;
 use api::vms::{VmCreate, VmExit, VmPhase};
@@ -67,7 +68,7 @@ fn a_lost_host_keeps_its_vm_and_the_metadata_until_it_is_fenced() {
     lose(&mut world, HOST);
     assert!(world.vm(WEB).host != HOST && !starts(&world));
     let condition = world.state.vm_view(world.vm(WEB)).condition.unwrap();
-    assert_eq!(condition.code, "waits_for_fence");
+    assert_eq!(condition.code, FaultCode::WaitsForFence);
     assert_eq!(store(&world).owner, Some(HOST));
     assert!(store(&world).may_write(SAN, key));
 
@@ -127,7 +128,7 @@ fn a_removed_host_is_fenced_only_after_its_lease_also_when_two_hosts_remain() {
 fn a_host_that_loses_only_the_pool_is_fenced_once_it_has_let_go() {
     let mut world = running(true, OnHostLoss::Restart);
     let key = key(&world);
-    observe(&mut world, HOST, Report::Failed(fault("pool_away")));
+    observe(&mut world, HOST, Report::Failed(fault(FaultCode::PoolAway)));
     let (pool, host) = (SAN, HOST);
     world.ok(Command::PoolLost { pool, host });
     assert!(!store(&world).revocations[0].can_be_fenced);
@@ -268,7 +269,11 @@ fn the_merge_of_a_retained_volume_waits_for_the_fence_of_its_former_host() {
 #[test]
 fn a_revert_or_deletion_needs_the_pool_of_a_retained_volume() {
     let mut world = retaining();
-    observe(&mut world, HOST, Report::Failed(fault("pool_unreachable")));
+    observe(
+        &mut world,
+        HOST,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    );
     let change = Box::new(Edit::SnapshotRevert {
         vm: WEB,
         task: world.task(),
@@ -285,7 +290,11 @@ fn a_revert_or_deletion_needs_the_pool_of_a_retained_volume() {
 #[test]
 fn a_migration_needs_the_pool_of_a_retained_volume() {
     let mut world = retaining();
-    observe(&mut world, BETA, Report::Failed(fault("pool_unreachable")));
+    observe(
+        &mut world,
+        BETA,
+        Report::Failed(fault(FaultCode::PoolUnreachable)),
+    );
     let (vm, task) = (WEB, world.task());
     let spec = from_value(json!({"to": "beta"})).unwrap();
     let refusal = world.refused(Command::VmMigrate { vm, task, spec });

@@ -1,5 +1,6 @@
 //! What a plan does without options.
 
+use api::FaultCode;
 use api::projects::ObjectKind;
 use api::tasks::TaskPhase;
 use api::units::Millis;
@@ -73,11 +74,11 @@ fn a_start_without_a_snapshot_fails_and_the_plain_copy_continues() {
     for _ in 0..2 {
         report(
             &mut world,
-            ImportReport::NoSnapshot(fault("source_privilege")),
+            ImportReport::NoSnapshot(fault(FaultCode::SourcePrivilege)),
         );
         assert_eq!(
             world.vm(vm).condition.as_ref().unwrap().code,
-            "source_unprotected"
+            FaultCode::SourceUnprotected
         );
         assert_eq!(
             (entry(&world).phase, copy_work(&world)),
@@ -86,7 +87,7 @@ fn a_start_without_a_snapshot_fails_and_the_plain_copy_continues() {
         assert!(alerts(&world).is_empty());
         start(&mut world, vm);
     }
-    let problem = Some(fault(SOURCE_RUNNING));
+    let problem = Some(fault(FaultCode::SourceRunning));
     report(&mut world, ImportReport::Watched { problem });
     assert_eq!(
         (entry(&world).phase, world.vm(vm).phase),
@@ -101,7 +102,7 @@ fn a_failed_start_does_not_cancel_the_start_after_the_copy() {
     let (mut world, vm) = started_during_copy(8, spec);
     report(
         &mut world,
-        ImportReport::NoSnapshot(fault("source_privilege")),
+        ImportReport::NoSnapshot(fault(FaultCode::SourcePrivilege)),
     );
     copy(&mut world, CopyReport::Completed);
     assert_eq!(
@@ -152,7 +153,7 @@ fn a_vm_is_not_started_again_beside_its_running_source() {
         report(&mut world, ImportReport::SnapshotTaken);
         let vm = entry(&world).vm.unwrap();
         world.ok(observed(vm, 1, VmReport::Ended(VmExit::GuestPowerOff)));
-        let problem = Some(fault(SOURCE_RUNNING));
+        let problem = Some(fault(FaultCode::SourceRunning));
         report(&mut world, ImportReport::Watched { problem });
         assert_eq!(can::start(&world.state, world.vm(vm)).is_ok(), starts);
     }
@@ -166,14 +167,14 @@ fn an_import_whose_vm_cannot_start_fails_its_task() {
         let mut world = planned(level, spec, source_vm(0));
         prepare(&mut world);
         let (network, host) = (LAN, Some(HOST));
-        let report = Report::Failed(fault("no_bridge"));
+        let report = Report::Failed(fault(FaultCode::parse("no_bridge")));
         world.ok(Command::NetworkObserved {
             network,
             host,
             report,
         });
         copy(&mut world, CopyReport::Completed);
-        assert_eq!(view(&world).condition.unwrap().code, "not_started");
+        assert_eq!(view(&world).condition.unwrap().code, FaultCode::NotStarted);
         let mut tasks = world.state.tasks();
         let task = tasks.find(|it| it.kind == TaskKind::ImportPlanRun).unwrap();
         let has_failed = matches!(task.phase, TaskPhase::Failed { .. });

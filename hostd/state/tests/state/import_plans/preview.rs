@@ -1,5 +1,6 @@
 //! The dry run of an import plan.
 
+use api::FaultCode;
 use api::projects::{ProjectSpec, Quota};
 use hostd_state::records::space::{Measurement, Storage};
 use hostd_state::transitions::projects::ProjectChange;
@@ -238,7 +239,7 @@ fn what_blocks_a_vm_depends_on_the_mode() {
     found[3].missing_privileges = ["VirtualMachine.State.RemoveSnapshot".to_owned()].into();
     found[4].datastores = vec![SourceDatastore::default()];
     found[5].locked_by = Some("sibling".into());
-    found[6].unreadable = Some(fault("source_missing"));
+    found[6].unreadable = Some(fault(FaultCode::SourceMissing));
     let found: Inspections = vms.iter().map(|vm| vm.id.clone()).zip(found).collect();
     for (mode, [vsan, independent, privilege, space]) in [
         (ImportMode::Copy, ["", "", "", ""]),

@@ -1,5 +1,7 @@
 //! The snapshot of an instant cutover, and the removal of snapshots.
 
+use api::FaultCode;
+
 use super::*;
 
 /// The guest runs on a source that a snapshot protects.
@@ -20,12 +22,12 @@ fn a_protected_guest_survives_a_power_on_a_failure_and_a_new_source_id() {
     let mut world = protected();
     let vm = entry(&world).vm.unwrap();
     assert!(world.state.vm_view(world.vm(vm)).needs_source);
-    for code in [SOURCE_RUNNING, "source_unreachable"] {
-        let problem = Some(fault(code));
+    for code in [FaultCode::SourceRunning, FaultCode::SourceUnreachable] {
+        let problem = Some(fault(code.clone()));
         report(&mut world, ImportReport::Watched { problem });
         assert_eq!(alerts(&world), [format!("import_{code}")]);
     }
-    copy(&mut world, CopyReport::Halted(fault("source_disk")));
+    copy(&mut world, CopyReport::Halted(fault(FaultCode::SourceDisk)));
     assert_eq!((entry(&world).phase, clean_up(&mut world)), (Failed, 0));
     let names = entry(&world).snapshots.clone();
     let refusal = world.refused(import(ImportChange::SnapshotAbandon { names }));
@@ -67,7 +69,10 @@ fn a_missing_snapshot_is_an_alert_or_if_required_restarts_the_source() {
     cut_over(&mut world);
     assert_eq!(work(&world), Some(Work::StartSource));
     report(&mut world, ImportReport::SourceStarted);
-    assert_eq!(view(&world).condition.unwrap().code, "source_privilege");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::SourcePrivilege
+    );
     assert_eq!(world.vm(entry(&world).vm.unwrap()).generation, 0);
 }
 
@@ -78,7 +83,10 @@ fn a_source_whose_disks_do_not_open_is_restarted_if_the_plan_shut_it_down() {
         if is_shut_down {
             shut_down(&mut world);
         }
-        report(&mut world, ImportReport::Aborted(fault("source_locked")));
+        report(
+            &mut world,
+            ImportReport::Aborted(fault(FaultCode::SourceLocked)),
+        );
         assert_eq!(work(&world), is_shut_down.then_some(Work::StartSource));
         report(&mut world, ImportReport::SourceStarted);
         assert_eq!(entry(&world).phase, Failed);
@@ -88,7 +96,7 @@ fn a_source_whose_disks_do_not_open_is_restarted_if_the_plan_shut_it_down() {
 #[test]
 fn a_rollback_keeps_the_snapshot_until_the_copy_ends() {
     let mut world = protected();
-    copy(&mut world, CopyReport::Halted(fault("source_disk")));
+    copy(&mut world, CopyReport::Halted(fault(FaultCode::SourceDisk)));
     for _ in 0..2 {
         let spec = ImportPlanRollback {
             vms: vec![entry(&world).name.to_string()],
@@ -121,7 +129,10 @@ fn accept(world: &mut World) -> Command {
 fn what_is_left_of_a_failed_copy_can_be_exported_once_it_is_accepted() {
     let mut world = copying(1);
     let volume = hostd_state::jobs::exports::Subject::Volume(entry(&world).volumes[0]);
-    copy(&mut world, CopyReport::Halted(fault("source_changed")));
+    copy(
+        &mut world,
+        CopyReport::Halted(fault(FaultCode::SourceChanged)),
+    );
     let command = accept(&mut world);
     assert!(
         world
@@ -156,7 +167,7 @@ fn a_removal_outlives_its_plan_and_its_source() {
     assert_eq!(world.state.import_sources().count(), 0);
     assert!(world.state.import_source(SOURCE).is_some());
 
-    let (names, problem) = (released(&world), fault("source_unreachable"));
+    let (names, problem) = (released(&world), fault(FaultCode::SourceUnreachable));
     world.ok(import(ImportChange::snapshot_removal(
         names[0].clone(),
         Some(&problem),
@@ -228,7 +239,7 @@ fn a_running_import_gets_its_snapshot_once_all_hosts_are_updated() {
 fn a_vm_does_not_start_after_its_source_has_resumed_service() {
     let mut world = started(spec(ImportMode::Instant), 1);
     prepare(&mut world);
-    let problem = Some(fault(SOURCE_RUNNING));
+    let problem = Some(fault(FaultCode::SourceRunning));
     report(&mut world, ImportReport::Watched { problem });
     report(&mut world, ImportReport::SnapshotTaken);
     assert_eq!((entry(&world).phase, clean_up(&mut world)), (Failed, 1));
@@ -244,6 +255,9 @@ fn a_source_is_restarted_if_its_vm_cannot_be_created() {
     let off = source_off(&mut world, vm, "1");
     report(&mut world, off);
     assert_eq!(work(&world), Some(Work::StartSource));
-    report(&mut world, ImportReport::Failed(fault("source_privilege")));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourcePrivilege)),
+    );
     assert_eq!(alerts(&world), ["import_cutover_failed"]);
 }

@@ -1,5 +1,6 @@
 //! Warm copies, their cutovers, and exports.
 
+use api::FaultCode;
 use api::units::Millis;
 
 use super::*;
@@ -121,7 +122,10 @@ fn a_warm_copy_catches_up_frees_its_slot_and_cuts_over() {
     let second = pass(&mut world);
     assert_eq!((&first.base, &second.base), (&None, &first.target));
     assert_eq!(phases(&world), [Copying, Preparing]);
-    assert_eq!(view(&world).condition.unwrap().code, "removing_snapshot");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::RemovingSnapshot
+    );
     assert_eq!(view(&world).expected_downtime.unwrap().seconds, 61);
     copy(&mut world, CopyReport::MapCreated);
     copy(&mut world, CopyReport::Completed);
@@ -211,8 +215,14 @@ fn a_cutover_that_misses_its_window_never_shuts_the_source_down() {
         tick(&mut world);
         assert_eq!(work(&world), Some(Work::MonitorSource { is_final: false }));
     }
-    assert_eq!(view(&world).condition.unwrap().code, "host_unreachable");
-    assert_eq!(view(&world).cutover_error.unwrap().code, "cutover_missed");
+    assert_eq!(
+        view(&world).condition.unwrap().code,
+        FaultCode::HostUnreachable
+    );
+    assert_eq!(
+        view(&world).cutover_error.unwrap().code,
+        FaultCode::CutoverMissed
+    );
     assert_eq!(alerts(&world), ["import_cutover_failed"]);
 }
 
@@ -226,7 +236,10 @@ fn a_source_is_not_shut_down_for_a_vm_that_could_not_start() {
     });
     request_cutover(&mut world, None);
     assert_eq!(entry(&world).phase, Copying);
-    assert_eq!(view(&world).cutover_error.unwrap().code, "not_ready");
+    assert_eq!(
+        view(&world).cutover_error.unwrap().code,
+        FaultCode::NotReady
+    );
 }
 
 #[test]
@@ -247,7 +260,10 @@ fn locked_deltas_and_failed_cutovers_keep_the_base_and_at_most_three_snapshots()
         if is_cancelled {
             world.ok(cancel_cutover());
         } else {
-            report(&mut world, ImportReport::Failed(fault("source_error")));
+            report(
+                &mut world,
+                ImportReport::Failed(fault(FaultCode::SourceError)),
+            );
         }
         report(&mut world, ImportReport::Confirmed);
         assert_eq!(work(&world), Some(Work::StartSource));
@@ -266,7 +282,10 @@ fn a_vm_does_not_start_beside_a_source_that_was_started_after_the_last_pass() {
     pass(&mut world);
     report(&mut world, ImportReport::Confirmed);
     assert_eq!(work(&world), Some(Work::WatchSource));
-    report(&mut world, ImportReport::Failed(fault(SOURCE_RUNNING)));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourceRunning)),
+    );
     assert_eq!(entry(&world).phase, Failed);
     copy(&mut world, CopyReport::FoundComplete);
     assert_eq!(world.vm(entry(&world).vm.unwrap()).generation, 0);
@@ -277,7 +296,10 @@ fn a_refused_snapshot_does_not_cost_the_copy() {
     let mut world = ready();
     let base = entry(&world).snapshots.first().cloned();
     tick(&mut world);
-    report(&mut world, ImportReport::NoSnapshot(fault("source_busy")));
+    report(
+        &mut world,
+        ImportReport::NoSnapshot(fault(FaultCode::SourceBusy)),
+    );
     tick(&mut world);
     assert_eq!(pass(&mut world).base, base);
 }
@@ -287,7 +309,10 @@ fn a_broken_lineage_restarts_the_source_and_a_retry_copies_everything_again() {
     let mut world = ready();
     request_cutover(&mut world, None);
     stop_source(&mut world);
-    report(&mut world, ImportReport::Failed(fault(SOURCE_CHANGED)));
+    report(
+        &mut world,
+        ImportReport::Failed(fault(FaultCode::SourceChanged)),
+    );
     assert_eq!(work(&world), Some(Work::StartSource));
     report(&mut world, ImportReport::SourceStarted);
     world.ok(retry(false));
@@ -299,7 +324,7 @@ fn a_broken_lineage_restarts_the_source_and_a_retry_copies_everything_again() {
 #[test]
 fn every_end_of_a_warm_copy_releases_its_snapshots() {
     let ends: [fn(&mut World); 4] = [
-        |world| report(world, ImportReport::Failed(fault(SOURCE_SPACE))),
+        |world| report(world, ImportReport::Failed(fault(FaultCode::SourceSpace))),
         |world| {
             world.ok(rollback(false));
             remove(world);
@@ -374,7 +399,7 @@ fn a_failed_export_restarts_its_source() {
     let off = source_off(&mut world, vm, "1");
     report(&mut world, off);
     volume_ready(&mut world);
-    copy(&mut world, CopyReport::Halted(fault("source_disk")));
+    copy(&mut world, CopyReport::Halted(fault(FaultCode::SourceDisk)));
     assert_eq!(work(&world), Some(Work::StartSource));
     report(&mut world, ImportReport::SourceStarted);
     assert_eq!(entry(&world).phase, Failed);
@@ -413,6 +438,9 @@ fn a_jump_of_the_clock_drops_a_scheduled_cutover_and_delays_no_pass() {
         world.ok(import(ImportChange::Tick));
         pass(&mut world);
         assert_eq!(entry(&world).phase, Copying);
-        assert_eq!(view(&world).cutover_error.unwrap().code, "cutover_missed");
+        assert_eq!(
+            view(&world).cutover_error.unwrap().code,
+            FaultCode::CutoverMissed
+        );
     }
 }

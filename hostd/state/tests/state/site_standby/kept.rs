@@ -1,5 +1,6 @@
 //! What keeps a standby's data and points from being lost.
 
+use api::FaultCode;
 use serde_json::{from_value, json};
 
 use super::*;
@@ -60,7 +61,11 @@ fn without_that_point_the_disks_are_saved_before_they_are_overwritten() {
     let verify = Box::new(BackupChange::Verify { backup, task, host });
     world.ok(Command::Backup { change: verify });
     start(&mut world);
-    report(&mut world, task, JobReport::Failed(fault(DAMAGED)));
+    report(
+        &mut world,
+        task,
+        JobReport::Failed(fault(FaultCode::ChecksumMismatch)),
+    );
 
     receive_rewound(&mut world, 2);
     assert_eq!(replica(&world).role, ReplicaRole::Saving);

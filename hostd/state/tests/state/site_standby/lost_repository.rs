@@ -1,5 +1,7 @@
 //! The loss of the host that stores a site's points.
 
+use api::FaultCode;
+
 use super::*;
 
 #[test]
@@ -19,7 +21,7 @@ fn the_repository_of_a_lost_host_is_replaced_even_after_a_failure() {
     assert_eq!(world.state.site_status(SITE).vms[0].point, None);
 
     let task = start(&mut world).task;
-    let (code, cause, next) = ("internal", "the disk is full", "retry");
+    let (code, cause, next) = (FaultCode::Internal, "the disk is full", "retry");
     report(
         &mut world,
         task,

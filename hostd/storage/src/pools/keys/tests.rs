@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use api::FaultCode;
 use api::ids::{HostId, ImageId, VmId};
 use api::images::ImageFormat;
 use api::units::{Millis, Percent};
@@ -16,7 +17,7 @@ use crate::export::Disk;
 use crate::file::overlays::tests::open;
 use crate::file::shared::Place;
 use crate::fixtures::qcow2_image;
-use crate::keyring::{ClusterKey, KEY_UNAVAILABLE};
+use crate::keyring::ClusterKey;
 use crate::pools::moves::{MovePlan, Rekey};
 use crate::pools::transfer::VolumeFiles;
 use crate::pools::{Places, Pools};
@@ -166,7 +167,7 @@ async fn images_and_copies_are_stored_under_the_key_of_their_target() {
 
     let (clone, linked) = (it.volume(Some(1)), Some(SIZE));
     let refused = it.create(clone, Some(Source { linked, ..raw })).await;
-    assert_eq!(refused.unwrap_err().code, "pool_unsupported");
+    assert_eq!(refused.unwrap_err().code, FaultCode::PoolUnsupported);
     it.create(clone, Some(Source { linked, ..template }))
         .await
         .unwrap();
@@ -180,7 +181,7 @@ async fn nothing_is_read_or_written_before_the_key_opens() {
     it.set_label(1, None);
     assert_eq!(
         it.create(volume, None).await.unwrap_err().code,
-        KEY_UNAVAILABLE
+        FaultCode::KeyUnavailable
     );
     assert!(it.host.list().await.unwrap().is_empty());
 
@@ -188,7 +189,7 @@ async fn nothing_is_read_or_written_before_the_key_opens() {
     it.create(volume, None).await.unwrap();
     assert_eq!(
         it.read(volume, None).await.unwrap_err().code,
-        KEY_UNAVAILABLE
+        FaultCode::KeyUnavailable
     );
     assert!(it.host.open_writer(volume).await.is_err());
 
@@ -213,9 +214,9 @@ async fn a_label_follows_a_rewrap_but_never_yields_to_another_key() {
     it.assert_holds_marker(volume).await;
 
     for (text, code) in [
-        ("damaged".to_owned(), WRONG_KEY),
-        (wrapped(3, 1).to_string(), KEY_UNAVAILABLE),
-        (wrapped(1, 2).to_string(), WRONG_KEY),
+        ("damaged".to_owned(), FaultCode::WrongKey),
+        (wrapped(3, 1).to_string(), FaultCode::KeyUnavailable),
+        (wrapped(1, 2).to_string(), FaultCode::WrongKey),
     ] {
         fs::write(it.path(volume, "key"), &text).unwrap();
         assert_eq!(it.read(volume, None).await.unwrap_err().code, code);
@@ -227,7 +228,10 @@ async fn a_label_follows_a_rewrap_but_never_yields_to_another_key() {
         assert_eq!(fs::read_to_string(it.path(volume, "key")).unwrap(), text);
     }
     locked(&it.state.tables).volumes.clear();
-    assert_eq!(it.read(volume, None).await.unwrap_err().code, WRONG_KEY);
+    assert_eq!(
+        it.read(volume, None).await.unwrap_err().code,
+        FaultCode::WrongKey
+    );
 }
 
 #[tokio::test]
@@ -255,7 +259,7 @@ async fn a_volume_is_used_and_found_under_its_alternate_id() {
     *locked(&it.state.tables) = Tables::default();
     assert_eq!(
         it.host.find_key_change(volume).await.unwrap_err().code,
-        VOLUME_CHANGED
+        FaultCode::VolumeChanged
     );
     fs::remove_file(it.path(volume, "raw")).unwrap();
     let change = EncryptionChange::VolumeFound {
@@ -281,7 +285,7 @@ async fn a_move_never_reads_its_source_with_another_key() {
         rekey: Some(Rekey { old, new: None }),
     };
     let copied = it.host.copy_to_pool(plan, Progress::new(Percent(0))).await;
-    assert_eq!(copied.unwrap_err().code, WRONG_KEY);
+    assert_eq!(copied.unwrap_err().code, FaultCode::WrongKey);
 }
 
 #[tokio::test]

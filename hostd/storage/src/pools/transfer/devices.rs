@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::{PoolId, VolumeId};
 use hostd_state::Fault;
 use hostd_sys::fault;
@@ -95,7 +96,7 @@ async fn receive_data<S: AsyncRead + Unpin>(
 
 fn ended() -> Fault {
     fault(
-        "not_ready",
+        FaultCode::NotReady,
         "the migration has ended",
         "check which host the VM is on, then retry",
     )

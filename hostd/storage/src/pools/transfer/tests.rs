@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use api::FaultCode;
 use api::ids::PoolId;
 use tempfile::TempDir;
 
@@ -169,7 +170,7 @@ async fn immutable_files_arrive_sparse_and_heads_are_empty() {
     assert_eq!(disk.size(), SIZE);
     assert_eq!(
         target.remove_files(&plan).await.unwrap_err().code,
-        "volume_in_use"
+        FaultCode::VolumeInUse
     );
     drop(disk);
     for _ in 0..2 {
@@ -187,11 +188,11 @@ async fn the_owners_files_and_a_base_in_use_are_never_touched() {
     plan.bases.insert(image, [target.place.host].into());
     assert_eq!(
         source.remove_files(&plan).await.unwrap_err().code,
-        "vm_is_here"
+        FaultCode::VmIsHere
     );
     let stream = sent(&source, &plan).await;
     let refused = source.receive_files(&plan, &mut &stream[..]).await;
-    assert_eq!(refused.unwrap_err().code, "vm_is_here");
+    assert_eq!(refused.unwrap_err().code, FaultCode::VmIsHere);
     fs::write(target.own.bases.path(image), "own").unwrap();
     target.receive_files(&plan, &mut &stream[..]).await.unwrap();
     target.remove_files(&plan).await.unwrap();
@@ -225,7 +226,7 @@ async fn every_damaged_or_truncated_stream_fails_and_leaves_no_file() {
         }
     }
     let refused = target.receive_files(&other, &mut &stream[..]).await;
-    assert_eq!(refused.unwrap_err().code, "transfer_invalid");
+    assert_eq!(refused.unwrap_err().code, FaultCode::TransferInvalid);
 }
 
 #[tokio::test]
@@ -250,7 +251,7 @@ async fn invalid_frames_with_valid_checksums_are_refused() {
             frames.write(&name, header, payload).await.unwrap();
         }
         let refused = target.receive_files(&plan, &mut &stream[..]).await;
-        assert_eq!(refused.unwrap_err().code, code);
+        assert_eq!(refused.unwrap_err().code.as_str(), code);
         assert_eq!(count_files(data.path()), 0);
     }
 }

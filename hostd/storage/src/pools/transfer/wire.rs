@@ -11,6 +11,7 @@
 
 use std::io;
 
+use api::FaultCode;
 use flate2::Crc;
 use hostd_state::Fault;
 use hostd_sys::fault;
@@ -35,7 +36,7 @@ pub(super) type Header = (u8, u64, u64);
 
 fn interrupted(error: io::Error) -> Fault {
     fault(
-        "transfer_interrupted",
+        FaultCode::TransferInterrupted,
         format!("the transfer of the VM's files was interrupted: {error}"),
         "check both hosts and the network between them, then retry",
     )
@@ -43,7 +44,7 @@ fn interrupted(error: io::Error) -> Fault {
 
 pub(super) fn invalid(entry: &str, what: &str) -> Fault {
     fault(
-        "transfer_invalid",
+        FaultCode::TransferInvalid,
         format!("the source host sent invalid data for {entry}: {what}"),
         "retry; if the error persists, check the source host's log",
     )

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use api::FaultCode;
 use api::ids::{HostId, TaskId, VmId};
 use hostd_state::rules::vms::migration::Duty;
 use hostd_state::transitions::vms::migration::MigrationReport;
@@ -80,8 +81,13 @@ fn perform(
     past: &Past,
 ) -> Option<(TaskId, MigrationReport)> {
     let stream = |task| past.streams(|streams| streams.get(&task).copied());
-    let failed =
-        || MigrationReport::Failed(Fault::new("not_ready", "the connection was lost", "retry"));
+    let failed = || {
+        MigrationReport::Failed(Fault::new(
+            FaultCode::NotReady,
+            "the connection was lost",
+            "retry",
+        ))
+    };
     match (state.migration_duty(vm, host)?, processes.get_mut(&vm)) {
         (Duty::Send(it), Some(process))
             if process.paused_for.is_some_and(|task| task != it.task) =>

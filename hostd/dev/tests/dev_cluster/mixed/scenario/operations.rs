@@ -1,6 +1,7 @@
 //! One step: an operation, perhaps a fault while it runs, and the effect of both on the model.
 
 use anyhow::{Context as _, Result, bail, ensure};
+use api::FaultCode;
 use api::backups::{VmBackup, VmBackupPhase};
 use api::ids::TaskId;
 use api::pools::PoolFeature;
@@ -492,7 +493,10 @@ impl<S: Site> Scenario<'_, S> {
             let host = self.api.host_get(self.hosts[host]).await?;
             let mut vms = host.maintenance.context("not in maintenance")?.staying;
             for vm in &vms {
-                let stays = matches!(&*vm.condition.code, "bound_to_host" | "could_not_leave");
+                let stays = matches!(
+                    vm.condition.code,
+                    FaultCode::BoundToHost | FaultCode::CouldNotLeave
+                );
                 ensure!(stays, "`{}` is still there: {:?}", vm.name, vm.condition);
             }
             Ok(vms.pop())

@@ -3,6 +3,7 @@
 //! The point is taken while the new volumes are allocated. Damaged disks are a reason to restore,
 //! so a point that fails stops the restore only if the VM would lose its TPM.
 
+use api::FaultCode;
 use api::backups::VmRestore;
 use api::ids::{TaskId, VolumeId};
 use api::tasks::TaskKind;
@@ -84,7 +85,7 @@ pub(crate) fn failure(state: &State, plan: &Restore) -> Option<Fault> {
     let is_kept = vm.snapshots.undo_points().any(|it| it.number == number);
     (!is_kept && vm.snapshots.work.is_none() && undo::overwrites_tpm(state, vm)).then(|| {
         Fault::new(
-            "wrong_phase",
+            FaultCode::WrongPhase,
             "the undo point could not be taken, so the VM's TPM state would be lost",
             "check the VM's failed snapshot task, or give up that state with `--no-undo`",
         )

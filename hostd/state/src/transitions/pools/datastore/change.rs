@@ -1,5 +1,6 @@
 //! The commands of a shared-LUN pool, and the conclusions that follow every command.
 
+use api::FaultCode;
 use api::ids::{HostId, PoolId, TaskId};
 use api::pools::{PoolKind, PoolPhase};
 use api::units::Millis;
@@ -133,7 +134,7 @@ fn checked(edited: &mut Edited, host: HostId, reservations: bool, at: Millis) {
         store.reservations &= reservations;
     } else if store.reservations && !reservations {
         let fault = Fault::new(
-            "invalid",
+            FaultCode::Invalid,
             "a new LUN does not support persistent reservations, on which the pool's \
                     failover relies",
             "enable them on the target, or use the LUN for another pool",
@@ -227,7 +228,7 @@ fn admit_hosts(state: &State, edited: &mut Edited) {
 
 pub(super) fn fail_creation(step: &mut Step<'_>, mut edited: Edited, cause: &str) {
     let fault = Fault::new(
-        "not_ready",
+        FaultCode::NotReady,
         cause,
         "create the pool again; a LUN may now hold an empty datastore",
     );

@@ -1,5 +1,6 @@
 //! Attaches and detaches a datastore with its volumes, and reclaims it after a cluster recovery.
 
+use api::FaultCode;
 use api::folders::VolumeKind;
 use api::ids::{HostId, ImageId, PoolId, TaskId, VolumeId};
 use api::names::Name;
@@ -81,7 +82,7 @@ fn recover(step: &mut Step<'_>, pool: PoolId, host: HostId, found: &RecoveredVol
     let files = Files::recovered(&found.chain, found.last_layer);
     let files = files.filter(|_| size != Mib(0) && size <= SIZE_MAX);
     let damaged = Fault::new(
-        "volume_damaged",
+        FaultCode::VolumeDamaged,
         "the datastore's tags give the volume no valid size or chain of layers",
         "its logical volumes are untouched; run `lqx pool survey` to read them",
     );
@@ -184,7 +185,7 @@ pub(crate) fn cluster_recovered(step: &mut Step<'_>, founder: HostId) {
             continue;
         }
         if edited.store.check().is_some() {
-            let fault = Fault::new("wrong_phase", cause, "add the LUNs again");
+            let fault = Fault::new(FaultCode::WrongPhase, cause, "add the LUNs again");
             change::end_addition(&mut edited, Some(&fault), step.at);
         }
         // The others had a quorum of their own, and may have fenced the founder and run its VMs.

@@ -12,7 +12,6 @@ pub(crate) mod live;
 
 use std::collections::BTreeSet;
 
-use api::ErrorCode;
 use api::ids::{HostId, VmId};
 use api::names::Name;
 use api::pools::{PoolFeature, VmStateHome};
@@ -20,6 +19,7 @@ use api::tasks::TaskKind;
 use api::units::Millis;
 use api::vms::{Disk, Setting, Transfer, VM_SETTINGS, VmClone, VmIntent, VmPhase};
 use api::volumes::{Cloning, VolumePhase};
+use api::{ErrorCode, FaultCode};
 
 use self::destination::Destination;
 use super::import::{Minted, volume_name};
@@ -307,7 +307,7 @@ fn disks(
 /// A copy was not made: the VM that was to have it says why.
 pub(crate) fn not_copied(step: &mut Step<'_>, copy: &VolumeRecord, why: &Fault) {
     let fault = Fault::new(
-        "clone_failed",
+        FaultCode::CloneFailed,
         format!("volume `{}` could not be copied: {}", copy.name, why.cause),
         "delete this VM and its volumes, then clone the source VM again",
     );

@@ -15,6 +15,7 @@ pub(crate) mod differences;
 pub(crate) mod hardware;
 pub(crate) mod undo;
 
+use api::FaultCode;
 use api::ids::{TaskId, VmId, VolumeId};
 use api::names::Name;
 use api::pools::PoolFeature;
@@ -30,7 +31,7 @@ use crate::records::vms::snapshots::{
     FrozenDisk, SnapshotAct, SnapshotRecord, SnapshotWork, written,
 };
 use crate::records::{
-    Fault, Feature, Order, Outcome, Refused, Report, State, VmRecord, VolumeRecord, refused,
+    Fault, Feature, Order, Outcome, Refused, Report, State, VmRecord, VolumeRecord,
 };
 use crate::rules::conflicts::{Activity, Operation};
 use crate::rules::{self, can, passthrough};
@@ -423,7 +424,8 @@ pub(crate) fn observed(
         }
         Report::Failed(fault) => {
             // In a pool that differs from the state, the next number may belong to unknown data.
-            let differs = fault.code == intents::VOLUME_CHANGED && step.state.has(Feature::Intents);
+            let differs =
+                fault.code == FaultCode::VolumeChanged && step.state.has(Feature::Intents);
             if work.act != SnapshotAct::Delete && !differs {
                 // Of the files that were to come some may be there.
                 let mut volumes = Vec::from_iter(written(work.planned.as_deref().unwrap_or(&vm)));
@@ -460,7 +462,7 @@ pub(crate) fn observed(
             Ok(()) => life::launch(step.state, &mut vm),
             Err(refused) => {
                 let fault = Fault::new(
-                    refused::code_name(refused.code),
+                    refused.code.into(),
                     format!(
                         "the VM could not resume after the snapshot: {}",
                         refused.message

@@ -6,6 +6,7 @@
 //! The point is taken only after the guest has stopped, so it holds every write. Undoing is an
 //! ordinary revert to it.
 
+use api::FaultCode;
 use api::names::Name;
 use api::snapshots::UNDO_POINTS_MAX;
 use api::vms::VmPhase;
@@ -17,8 +18,8 @@ use crate::records::table::Owned as _;
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, SnapshotWork, Undo, written};
 use crate::records::{Feature, Reason, Refused, Report, State, VmRecord, VolumeRecord};
 use crate::rules::vms::files_location::may_have_firmware_state;
+use crate::transitions::Step;
 use crate::transitions::vms::snapshot_labels;
-use crate::transitions::{Step, intents};
 
 /// The places in a chain that are freed in advance, for the next snapshot and its undo point.
 const CHAIN_RESERVE: usize = 3;
@@ -176,7 +177,7 @@ pub(super) fn observed(
             vm.snapshots.work = Some(work);
         }
         Report::Failed(fault) => {
-            if fault.code != intents::VOLUME_CHANGED {
+            if fault.code != FaultCode::VolumeChanged {
                 each(step, first.volumes_to_take(&vm), |it| it.files.skip());
             }
             let mut error = fault.error();

@@ -1,5 +1,7 @@
 //! Arbitrary VM commands.
 
+use api::FaultCode;
+
 use super::*;
 
 fn exit() -> impl Strategy<Value = VmExit> + Clone {
@@ -28,11 +30,11 @@ fn vm_report() -> impl Strategy<Value = VmReport> + Clone {
         1 => Just(VmReport::Paused),
         3 => exit().prop_map(VmReport::Ended),
         1 => Just(VmReport::Ended(VmExit::Suspended)),
-        1 => Just(VmReport::LaunchFailed(fault("x"))),
-        1 => Just(VmReport::Waits(fault("pool_away"))),
+        1 => Just(VmReport::LaunchFailed(fault(FaultCode::parse("x")))),
+        1 => Just(VmReport::Waits(fault(FaultCode::PoolAway))),
         1 => Just(VmReport::Panicked),
         1 => devices::failure(),
-        1 => Just(VmReport::NotSuspended(fault("full"))),
+        1 => Just(VmReport::NotSuspended(fault(FaultCode::parse("full")))),
         1 => Just(VmReport::AgentAnswered),
         2 => Just(VmReport::GuestHangs),
         1 => Just(VmReport::GuestGoesOn),
@@ -213,7 +215,7 @@ pub(super) fn vm_command() -> impl Strategy<Value = Command> {
         8 => migration_command(),
         6 => (vm(), task(), vm_change())
             .prop_map(|(vm, task, change)| Command::VmPlug { vm, task, change }),
-        4 => (vm(), Just(CURRENT), prop::option::weighted(0.4, Just(fault("guest_silent")))).prop_map(
+        4 => (vm(), Just(CURRENT), prop::option::weighted(0.4, Just(fault(FaultCode::GuestSilent)))).prop_map(
             |(vm, generation, fault)| {
                 let task = TaskId(Uuid::from_u128(0));
                 Command::VmPlugged { vm, generation, task, fault }
@@ -299,7 +301,7 @@ fn migration_command() -> impl Strategy<Value = Command> {
             total_ms: 9,
             downtime_ms: 1,
         },
-        MigrationReport::Failed(fault("migration_failed")),
+        MigrationReport::Failed(fault(FaultCode::MigrationFailed)),
     ]);
     prop_oneof![
         3 => (vm(), task()).prop_map(|(vm, task)| Command::VmMigrate { vm, task, spec: Default::default() }),
