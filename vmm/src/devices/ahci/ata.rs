@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::layout::HostFis;
 use super::ncq::WRITE_QUEUED;
 use crate::disk::Access;
 
@@ -66,8 +67,8 @@ pub enum Request {
 
 impl DiskSettings {
     /// Decodes a register FIS. The error is the value of the error register.
-    pub fn decode(&self, fis: &[u8; 64], access: Access, ncq: bool) -> Result<Request, u8> {
-        let (command, features, count) = (fis[2], fis[3], fis[12]);
+    pub(super) fn decode(&self, fis: &HostFis, access: Access, ncq: bool) -> Result<Request, u8> {
+        let (command, features, count) = (fis.command, fis.features, fis.count);
         let writable = match access {
             Access::ReadWrite => Ok(()),
             Access::ReadOnly => Err(ABORTED),
@@ -91,7 +92,7 @@ impl DiskSettings {
             0x40 | 0x41 => self.address28(fis).map(|_| Request::Acknowledge(0))?,
             0x42 => self.address48(fis).map(|_| Request::Acknowledge(0))?,
             // DATA SET MANAGEMENT with TRIM and one block of ranges.
-            0x06 if features & 1 != 0 && (count, fis[13]) == (1, 0) => {
+            0x06 if features & 1 != 0 && (count, fis.count_high) == (1, 0) => {
                 writable.map(|()| Request::Trim)?
             }
             // FLUSH CACHE and its EXT form; STANDBY IMMEDIATE, STANDBY and SLEEP flush too.
@@ -99,11 +100,11 @@ impl DiskSettings {
             0xec => Request::Identify,
             // READ LOG EXT, for the only page of the two logs.
             0x2f if ncq
-                && matches!(fis[4], 0 | 0x10)
-                && [count, fis[13], fis[5], fis[9]] == [1, 0, 0, 0] =>
+                && matches!(fis.lba[0], 0 | 0x10)
+                && [count, fis.count_high, fis.lba[1], fis.lba_high[1]] == [1, 0, 0, 0] =>
             {
                 Request::ReadLog {
-                    errors: fis[4] != 0,
+                    errors: fis.lba[0] != 0,
                 }
             }
             0x90 => Request::Diagnose,
@@ -121,7 +122,7 @@ impl DiskSettings {
             // SET MULTIPLE MODE. AHCI hides the block size from the driver.
             0xc6 if u16::from(count) <= MULTIPLE => Request::Acknowledge(0),
             // INITIALIZE DEVICE PARAMETERS, for the only geometry.
-            0x91 if (u64::from(fis[7] & 0xf) + 1, count.into()) == (HEADS, SECTORS_PER_TRACK) => {
+            0x91 if (u64::from(fis.device & 0xf) + 1, count.into()) == (HEADS, SECTORS_PER_TRACK) => {
                 Request::Acknowledge(0)
             }
             _ => return Err(ABORTED),
@@ -129,16 +130,16 @@ impl DiskSettings {
     }
 
     /// Decodes a queued read or write: its sectors, and whether a flush has to follow.
-    pub fn decode_queued(&self, fis: &[u8; 64], access: Access) -> Result<(Sectors, bool), u8> {
-        let writes = fis[2] == WRITE_QUEUED;
+    pub(super) fn decode_queued(&self, fis: &HostFis, access: Access) -> Result<(Sectors, bool), u8> {
+        let writes = fis.command == WRITE_QUEUED;
         if writes && access == Access::ReadOnly {
             return Err(ABORTED);
         }
         // The count register holds the tag, so the count is in the features register.
-        let sectors = self.range48(fis, [fis[3], fis[11]])?;
+        let sectors = self.range48(fis, [fis.features, fis.features_high])?;
         Ok((
             sectors,
-            writes && (fis[7] & FORCED != 0 || self.write_through),
+            writes && (fis.device & FORCED != 0 || self.write_through),
         ))
     }
 
@@ -150,27 +151,28 @@ impl DiskSettings {
             .collect()
     }
 
-    fn address28(&self, fis: &[u8; 64]) -> Result<Sectors, u8> {
-        let [low, middle, high, top] = [fis[4], fis[5], fis[6], fis[7] & 0xf].map(u64::from);
-        let first = if fis[7] & LBA_MODE != 0 {
+    fn address28(&self, fis: &HostFis) -> Result<Sectors, u8> {
+        let ([low, middle, high], top) = (fis.lba.map(u64::from), u64::from(fis.device & 0xf));
+        let first = if fis.device & LBA_MODE != 0 {
             top << 24 | high << 16 | middle << 8 | low
         } else if (1..=SECTORS_PER_TRACK).contains(&low) {
             ((high << 8 | middle) * HEADS + top) * SECTORS_PER_TRACK + low - 1
         } else {
             return Err(ID_NOT_FOUND);
         };
-        match fis[12] {
+        match fis.count {
             0 => self.within(first, 1 << 8),
             count => self.within(first, count.into()),
         }
     }
 
-    fn address48(&self, fis: &[u8; 64]) -> Result<Sectors, u8> {
-        self.range48(fis, [fis[12], fis[13]])
+    fn address48(&self, fis: &HostFis) -> Result<Sectors, u8> {
+        self.range48(fis, [fis.count, fis.count_high])
     }
 
-    fn range48(&self, fis: &[u8; 64], count: [u8; 2]) -> Result<Sectors, u8> {
-        let first = u64::from_le_bytes([fis[4], fis[5], fis[6], fis[8], fis[9], fis[10], 0, 0]);
+    fn range48(&self, fis: &HostFis, count: [u8; 2]) -> Result<Sectors, u8> {
+        let ([a, b, c], [d, e, f]) = (fis.lba, fis.lba_high);
+        let first = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
         match u16::from_le_bytes(count) {
             0 => self.within(first, 1 << 16),
             count => self.within(first, count.into()),

@@ -1,59 +1,49 @@
-//! What the guest has put into memory: a command's header, its FIS, its packet, and where its data goes.
+//! Reads a command from guest memory, and transfers its data through the region table.
 
 use std::sync::Arc;
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 use zerocopy::{FromZeros, IntoBytes};
 
-use super::layout::{CommandHeader, Region};
+use super::layout::{CommandHeader, CommandTable, HostFis, Region};
 use crate::disk::IoVec;
 use crate::memory::GuestMemory;
 
-/// Where the entries begin in a command table.
+/// The offset of the region descriptors in a command table.
 const ENTRIES: u64 = 0x80;
-/// Where the packet is.
-const PACKET: usize = 0x40;
-/// A byte count is 22 bits and one less than meant.
+/// The bits of a region's byte count.
 const COUNT_MASK: u32 = (1 << 22) - 1;
 /// A FIS from host to device.
 const REGISTER_H2D: u8 = 0x27;
 
-/// A command as it was found.
-#[derive(Debug)]
+/// A copy of a command.
 pub struct Command {
-    /// The FIS.
-    pub fis: [u8; 64],
-    /// The packet, for PACKET.
+    pub(super) fis: HostFis,
+    /// The ATAPI command of PACKET.
     pub packet: [u8; 12],
     table: u64,
     entries: u16,
 }
 
 impl Command {
-    /// Reads the command whose header is at `header`. None if what is there is not a command.
+    /// Reads the command whose header is at `header`. Returns none for another type of FIS.
     pub fn read(memory: &GuestMemory, header: u64) -> Result<Option<Self>, GuestMemoryError> {
         let (at, mut header) = (GuestAddress(header), CommandHeader::new_zeroed());
         memory.read_slice(header.as_mut_bytes(), at)?;
         let table = header.table.get() & !0x7f;
-        let mut start = [0; PACKET + 16];
-        memory.read_slice(&mut start, GuestAddress(table))?;
-        let (fis, rest) = start.split_at(PACKET);
-        let (Ok(fis), Some(Ok(packet))) = (
-            <[u8; 64]>::try_from(fis),
-            rest.get(..12).map(<[u8; 12]>::try_from),
-        ) else {
-            return Ok(None);
-        };
+        let mut start = CommandTable::new_zeroed();
+        memory.read_slice(start.as_mut_bytes(), GuestAddress(table))?;
+        let CommandTable { fis, packet, .. } = start;
         let command = Self {
             fis,
             packet,
             table,
             entries: header.entries.get(),
         };
-        Ok((fis[0] == REGISTER_H2D).then_some(command))
+        Ok((fis.kind == REGISTER_H2D).then_some(command))
     }
 
-    /// Where the data goes.
+    /// The command's data buffers.
     pub fn scatter(&self, memory: Arc<GuestMemory>) -> Scatter {
         Scatter {
             memory,
@@ -70,9 +60,9 @@ pub struct Scatter {
     memory: Arc<GuestMemory>,
     /// The next entry.
     next: u64,
-    /// How many there still are.
+    /// The number of remaining entries.
     entries: u16,
-    /// Address and rest of the entry that is being filled.
+    /// The address and the remaining length of the current entry.
     place: (u64, u32),
     written: u32,
 }

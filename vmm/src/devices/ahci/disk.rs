@@ -12,11 +12,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use zerocopy::IntoBytes;
+
 use self::queue::Queue;
 use super::ata::{DiskSettings, Request, Sectors, TRIM_BYTES};
 use super::command::{Command, Scatter};
 use super::device::DiskCounters;
 use super::hba::Job;
+use super::layout::HostFis;
 use super::ncq::{self, READ_QUEUED, WRITE_QUEUED};
 use super::worker::{ABORTED, End, Shared, Stopped};
 use crate::config::{DiskIdentity, RateLimits};
@@ -209,15 +212,15 @@ impl DiskWorker {
         let (Some(command), Some(disk)) = (command, shared.port(job, |port| port.disk)?) else {
             return Ok(Progress::Ended(End::failed(ABORTED), 0));
         };
-        let is_command = command.fis[1] & 0x80 != 0;
-        if self.config.ncq && is_command && matches!(command.fis[2], READ_QUEUED | WRITE_QUEUED) {
+        let is_command = command.fis.flags & 0x80 != 0;
+        if self.config.ncq && is_command && matches!(command.fis.command, READ_QUEUED | WRITE_QUEUED) {
             return self.execute_queued(job, &command, disk);
         }
         if !self.queue.is_empty() {
             return Ok(self.queue.block());
         }
         if !is_command {
-            return Ok(Progress::Ended(shared.control(job, command.fis[15])?, 0));
+            return Ok(Progress::Ended(shared.control(job, command.fis.control)?, 0));
         }
         let request = match disk.decode(&command.fis, self.config.access, self.config.ncq) {
             Ok(request) => request,
@@ -247,7 +250,7 @@ impl DiskWorker {
     fn perform(
         &mut self,
         job: &Job,
-        fis: &[u8; 64],
+        fis: &HostFis,
         request: Request,
         disk: DiskSettings,
         buffers: &mut Scatter,
@@ -317,15 +320,15 @@ impl DiskWorker {
         })
     }
 
-    fn refuse(&self, fis: &[u8; 64], error: u8) -> End {
+    fn refuse(&self, fis: &HostFis, error: u8) -> End {
         self.count_refusal(fis, error);
         End::failed(error)
     }
 
-    fn count_refusal(&self, fis: &[u8; 64], error: u8) {
+    fn count_refusal(&self, fis: &HostFis, error: u8) {
         self.counters.refused.count();
-        let details = format_args!("error {error:#04x}, FIS {:02x?}", &fis[..16]);
-        self.counters.refusals.report("ATA", fis[2], details);
+        let details = format_args!("error {error:#04x}, FIS {:02x?}", fis.as_bytes());
+        self.counters.refusals.report("ATA", fis.command, details);
     }
 
     /// The offset and the length of `sectors`, in bytes.

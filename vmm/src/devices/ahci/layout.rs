@@ -1,54 +1,70 @@
 //! The structures that a driver and the controller exchange in guest memory.
 
+use zerocopy::FromZeros;
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+
+use crate::devices::common::layout::layouts;
 
 /// FISes from the device: their type, and their offset in the receive area (AHCI 1.3.1 §4.2.1).
 pub(super) const PIO_SETUP: (u8, u64) = (0x5f, 0x20);
 pub(super) const REGISTER_D2H: (u8, u64) = (0x34, 0x40);
 
-/// The defined part of a command header (AHCI 1.3.1 §4.2.2).
-#[derive(FromBytes, IntoBytes, Immutable)]
-#[repr(C)]
-pub(super) struct CommandHeader {
-    _unused0: [u8; 2],
-    pub(super) entries: U16,
-    pub(super) transferred: U32,
-    pub(super) table: U64,
+layouts! {
+    /// The defined part of a command header (AHCI 1.3.1 §4.2.2).
+    struct CommandHeader(16) {
+        _unused0: [u8; 2],
+        entries: U16,
+        transferred: U32,
+        table: U64,
+    }
+
+    /// The used part of a Register Host to Device FIS (`host_to_dev_fis` in Linux's `scsi/sas.h`).
+    struct HostFis(16) {
+        kind: u8,
+        flags: u8,
+        command: u8,
+        features: u8,
+        lba: [u8; 3],
+        device: u8,
+        lba_high: [u8; 3],
+        features_high: u8,
+        count: u8,
+        count_high: u8,
+        _unused0: u8,
+        control: u8,
+    }
+
+    /// The start of a command table (AHCI 1.3.1 §4.2.3).
+    struct CommandTable(80) {
+        fis: HostFis,
+        _unused0: [u8; 48],
+        packet: [u8; 12],
+        _unused1: [u8; 4],
+    }
+
+    /// A physical region descriptor (AHCI 1.3.1 §4.2.3.3).
+    struct Region(16) {
+        address: U64,
+        _unused0: [u8; 4],
+        /// The low 22 bits are the length in bytes, minus one.
+        count: U32,
+    }
+
+    /// A Register Device to Host or PIO Setup FIS (Serial ATA 3.0 §10.3).
+    struct DeviceFis(20) {
+        kind: u8,
+        flags: u8,
+        status: u8,
+        error: u8,
+        lba: [u8; 3],
+        _unused0: [u8; 5],
+        count: u8,
+        _unused1: [u8; 2],
+        pio_end_status: u8,
+        pio_bytes: U16,
+        _unused2: [u8; 2],
+    }
 }
-
-const _: () = assert!(size_of::<CommandHeader>() == 16);
-
-/// A physical region descriptor (AHCI 1.3.1 §4.2.3.3).
-#[derive(FromBytes, IntoBytes, Immutable)]
-#[repr(C)]
-pub(super) struct Region {
-    pub(super) address: U64,
-    _unused0: [u8; 4],
-    /// The low 22 bits are the length in bytes, minus one.
-    pub(super) count: U32,
-}
-
-const _: () = assert!(size_of::<Region>() == 16);
-
-/// A Register Device to Host or PIO Setup FIS (Serial ATA 3.0 §10.3).
-#[derive(FromBytes, IntoBytes, Immutable)]
-#[repr(C)]
-pub(super) struct DeviceFis {
-    pub(super) kind: u8,
-    pub(super) flags: u8,
-    pub(super) status: u8,
-    pub(super) error: u8,
-    pub(super) lba: [u8; 3],
-    _unused0: [u8; 5],
-    pub(super) count: u8,
-    _unused1: [u8; 2],
-    pub(super) pio_end_status: u8,
-    pub(super) pio_bytes: U16,
-    _unused2: [u8; 2],
-}
-
-const _: () = assert!(size_of::<DeviceFis>() == 20);
 
 impl DeviceFis {
     /// A FIS whose other fields are zero.

@@ -11,7 +11,7 @@ use zerocopy::IntoBytes;
 
 use super::hba::{FAILED, IS_BUS_FATAL, IS_DEVICE_BITS, IS_TASK_FILE, Job, READY};
 use super::identity::checksum;
-use super::layout::{DeviceFis, REGISTER_D2H};
+use super::layout::{DeviceFis, HostFis, REGISTER_D2H};
 use super::worker::{Shared, Stopped, Unwanted};
 
 /// The queue depth, which is also the number of command slots.
@@ -46,18 +46,19 @@ pub struct Failure {
 
 impl Failure {
     /// The command in `fis` has failed with this error.
-    pub fn of(fis: &[u8; 64], error: u8) -> Self {
+    pub(super) fn of(fis: &HostFis, error: u8) -> Self {
+        let ([a, b, c], [d, e, f]) = (fis.lba, fis.lba_high);
         Self {
             tag: tag(fis),
             error,
-            address: std::array::from_fn(|index| fis[4 + index]),
+            address: [a, b, c, fis.device, d, e, f],
         }
     }
 }
 
 /// The tag of a queued command.
-pub fn tag(fis: &[u8; 64]) -> u8 {
-    fis[12] >> 3
+pub(super) fn tag(fis: &HostFis) -> u8 {
+    fis.count >> 3
 }
 
 /// Log page 0, which lists the error log with a length of one page.

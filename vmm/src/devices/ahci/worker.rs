@@ -272,13 +272,13 @@ impl Shared {
             return Ok((End::failed(ABORTED), 0));
         };
         let fis = &command.fis;
-        if fis[1] & 0x80 == 0 {
-            return Ok((self.control(job, fis[15])?, 0));
+        if fis.flags & 0x80 == 0 {
+            return Ok((self.control(job, fis.control)?, 0));
         }
         let mut scatter = command.scatter(Arc::clone(&self.memory));
-        let end = match fis[2] {
+        let end = match fis.command {
             PACKET => {
-                let by_dma = fis[3] & 1 != 0;
+                let by_dma = fis.features & 1 != 0;
                 self.packet(job, &command.packet, &mut scatter)
                     .map(|end| End {
                         by_pio: !by_dma && scatter.written() > 0,
@@ -313,7 +313,7 @@ impl Shared {
             NOP => End::failed(ABORTED),
             opcode => {
                 self.refusals
-                    .report("ATA", opcode, format_args!("FIS {:02x?}", &fis[..16]));
+                    .report("ATA", opcode, format_args!("FIS {:02x?}", fis.as_bytes()));
                 End::failed(ABORTED)
             }
         };

@@ -5,6 +5,7 @@ pub mod disk_metrics;
 pub(crate) mod event_loop;
 pub mod fault;
 pub(crate) mod health;
+pub(crate) mod layout;
 pub mod net_metrics;
 pub(crate) mod polling;
 pub(crate) mod refusals;

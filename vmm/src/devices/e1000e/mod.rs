@@ -30,6 +30,7 @@ pub mod causes;
 pub mod device;
 pub mod worker;
 
+mod layout;
 mod microwire;
 mod moderation;
 mod receive;

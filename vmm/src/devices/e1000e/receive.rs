@@ -1,12 +1,14 @@
-//! Frames for the guest (datasheet §7.1): made as they would come off a cable, and put into as many of the driver's buffers as it takes.
+//! Prepares received frames and copies them into the driver's buffers (datasheet §7.1).
 
 use std::io;
 use std::sync::atomic::Ordering;
 
 use flate2::Crc;
 use vm_memory::Bytes;
+use zerocopy::{FromZeros, transmute};
 
 use super::card::{Card, Layout, Ring};
+use super::layout::{ExtendedStatus, LegacyStatus};
 use super::segments::Segmenter;
 use super::transmit::RingFault;
 use crate::memory::GuestMemory;
@@ -15,37 +17,37 @@ use crate::net::{FRAME_MAX, HEADER_LEN, NetBackend};
 
 const SUM_BYTES: usize = 4;
 
-/// Of a descriptor: it was used; its frame ends there; sums were not looked at by the NIC; there was a VLAN tag.
-const USED: u64 = 1;
-const LAST: u64 = 1 << 1;
-const NO_SUMS: u64 = 1 << 2;
-const TAGGED: u64 = 1 << 3;
+/// Status bits: descriptor done, end of packet, checksums not verified, VLAN tag stripped.
+const USED: u32 = 1;
+const LAST: u32 = 1 << 1;
+const NO_SUMS: u32 = 1 << 2;
+const TAGGED: u32 = 1 << 3;
 /// The checksums that were verified. A UDP packet has the bit for TCP too.
-const UDP_SUM: u64 = 1 << 4;
-const TCP_SUM: u64 = 1 << 5;
-const IP_SUM: u64 = 1 << 6;
+const UDP_SUM: u32 = 1 << 4;
+const TCP_SUM: u32 = 1 << 5;
+const IP_SUM: u32 = 1 << 6;
 /// The packet types of the extended format: TCP or UDP, over either version of IP.
-const OVER_IPV4: u64 = 2 << 16;
-const OVER_IPV6: u64 = 6 << 16;
+const OVER_IPV4: u32 = 2 << 16;
+const OVER_IPV6: u32 = 6 << 16;
 
-/// What became of a frame.
+/// The result of delivering a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Delivery {
     Done,
-    /// It waits for buffers.
+    /// The frame waits for buffers.
     NoRoom,
-    /// All of the ring's together are too short.
+    /// The frame is longer than all buffers of the ring together.
     TooLong,
 }
 
-/// A frame from the host, on its way into a ring.
+/// A frame from the host that waits for delivery.
 pub(super) struct Arrived {
     bytes: Box<[u8]>,
-    /// Where it is there; empty if there is none.
+    /// The range of the frame in `bytes`; empty if there is none.
     place: std::ops::Range<usize>,
     tag: Option<u16>,
     /// The status bits that describe its checksums.
-    checksums: u64,
+    checksums: u32,
     /// The tap may leave segmentation and checksums undone, and checksums are reported.
     pub(super) has_offloads: bool,
     pub(super) segmenter: Segmenter,
@@ -63,7 +65,7 @@ impl Arrived {
         }
     }
 
-    /// Where the host's kernel is to put one, behind a header.
+    /// The buffer into which the tap reads a header and a frame.
     pub(super) fn room(&mut self) -> &mut [u8] {
         &mut self.bytes[..FRAME_MAX]
     }
@@ -73,17 +75,17 @@ impl Arrived {
         self.segmenter.receive(backend, &mut self.bytes)
     }
 
-    /// Bytes of the one that waits; 0 if none does.
+    /// The length of the waiting frame, or 0.
     pub(super) fn len(&self) -> usize {
         self.place.len()
     }
 
-    /// Forgets it.
+    /// Drops the waiting frame.
     pub(super) fn clear(&mut self) {
         self.place = 0..0;
     }
 
-    /// Has that which is there now, header and frame being so long, unless it is not for this NIC.
+    /// Prepares the `length` bytes in the buffer. Returns false if they are not for this NIC.
     pub(super) fn accept(&mut self, length: usize, card: &Card) -> bool {
         let bytes = self.bytes.get_mut(..length).unwrap_or_default();
         let Some((header, frame)) = bytes.split_first_chunk_mut() else {
@@ -121,7 +123,7 @@ impl Arrived {
         true
     }
 
-    /// Puts it into the ring, or nothing of it. The head of the ring is then there.
+    /// Copies the whole frame into the ring and advances its head, or copies nothing.
     pub(super) fn deliver(
         &self,
         ring: &mut Ring,
@@ -143,51 +145,53 @@ impl Arrived {
         let mut rest = &self.bytes[self.place.clone()];
         while !rest.is_empty() {
             let lengths = put(&mut rest, ring, layout, mem)?;
-            self.give_back(ring, layout, lengths, rest.is_empty(), mem)?;
+            self.write_back(ring, layout, lengths, rest.is_empty(), mem)?;
             ring.head = ring.behind(ring.head, steps);
         }
         Ok(Delivery::Done)
     }
 
-    /// Writes into the descriptor what its buffers hold. That it was used is seen last.
-    fn give_back(
+    /// Writes the descriptor back. The done bit becomes visible last.
+    fn write_back(
         &self,
         ring: &Ring,
         layout: &Layout,
-        lengths: [u64; 4],
+        lengths: [u16; 4],
         is_last: bool,
         mem: &GuestMemory,
     ) -> Result<(), RingFault> {
         let mut status = USED | self.checksums;
         status |= if is_last { LAST } else { 0 };
         status |= if self.tag.is_some() { TAGGED } else { 0 };
-        let tag = u64::from(self.tag.unwrap_or(0)) << 48;
-        let [length, others @ ..] = lengths;
+        let tag = self.tag.unwrap_or(0);
+        let [length, second, third, fourth] = lengths;
         let outside = |_| RingFault::Outside;
         let place = ring.place(ring.head);
         if layout.is_split {
-            let others = others
-                .iter()
-                .rev()
-                .fold(0, |all, length| all << 16 | length);
-            mem.write_obj(others << 16, ring.place(ring.head + 1))
+            let others: u64 = transmute!([0, second, third, fourth]);
+            mem.write_obj(others, ring.place(ring.head + 1))
                 .map_err(outside)?;
         }
-        let word = match layout.is_extended {
+        let word: u64 = match layout.is_extended {
             true => {
                 mem.write_obj(0_u64, place).map_err(outside)?;
-                status | length << 32 | tag
+                let used = ExtendedStatus { status, length, tag };
+                transmute!(used)
             }
-            false => length | (status & 0xff) << 32 | tag,
+            false => {
+                let mut used = LegacyStatus::new_zeroed();
+                (used.length, used.status, used.tag) = (length, status as u8, tag);
+                transmute!(used)
+            }
         };
-        let second = vm_memory::GuestAddress(place.0 + 8);
-        mem.store(word, second, Ordering::Release).map_err(outside)
+        let at = vm_memory::GuestAddress(place.0 + 8);
+        mem.store(word, at, Ordering::Release).map_err(outside)
     }
 }
 
 /// The status bits of a TCP or UDP packet whose checksum is known to be correct. The guest checks
 /// all other packets itself.
-fn verified(header: Header, bytes: &[u8], card: &Card) -> Option<u64> {
+fn verified(header: Header, bytes: &[u8], card: &Card) -> Option<u32> {
     let [wants_ip, wants_transport] = card.verifies_checksums();
     let packet = Packet::parse(bytes)?;
     let transport = match packet.protocol? {
@@ -204,13 +208,13 @@ fn verified(header: Header, bytes: &[u8], card: &Card) -> Option<u64> {
     (wants_transport && header.vouches_for(packet.transport)).then_some(transport | network)
 }
 
-/// Puts what is left into the buffers of the next descriptor: how much into each.
+/// Copies from `rest` into the next descriptor's buffers, and returns the length of each.
 fn put(
     rest: &mut &[u8],
     ring: &Ring,
     layout: &Layout,
     mem: &GuestMemory,
-) -> Result<[u64; 4], RingFault> {
+) -> Result<[u16; 4], RingFault> {
     let mut lengths = [0; 4];
     let place = ring.place(ring.head);
     for ((size, length), at) in layout
@@ -227,7 +231,7 @@ fn put(
         let buffer: u64 = mem.read_obj(buffer).map_err(|_| RingFault::Outside)?;
         mem.write_slice(here, vm_memory::GuestAddress(buffer))
             .map_err(|_| RingFault::Outside)?;
-        (*rest, *length) = (behind, here.len() as u64);
+        (*rest, *length) = (behind, here.len() as u16);
     }
     Ok(lengths)
 }

@@ -1,11 +1,16 @@
-//! Frames from the guest (datasheet §7.2, §7.3): gathered from their descriptors, and finished as far as the host's kernel does not do that.
+//! Gathers transmitted frames from their descriptors, and performs the offloads that the host's
+//! kernel does not (datasheet §7.2, §7.3).
 
 #![allow(unsafe_code)] // UNSAFETY: a backend is given addresses in guest memory; see `NetBackend::send`.
 
+use std::mem::offset_of;
+
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
+use zerocopy::transmute;
 
 use super::card::Ring;
+use super::layout::{ContextDescriptor, DataDescriptor};
 use crate::devices::common::segments::{Segment, Segments};
 use crate::disk::IoVec;
 use crate::memory::GuestMemory;
@@ -17,7 +22,7 @@ const HEAD_MAX: usize = 512;
 /// A frame with more buffers is copied whole, because the tap takes at most 1,024.
 const BUFFERS_MAX: usize = 256;
 
-/// In the third double word of a descriptor: what it is, and what is to be done.
+/// Bits of a descriptor's `command`.
 const LAST: u32 = 1 << 24;
 const LEGACY_SUM: u32 = 1 << 26;
 const SEGMENTS: u32 = 1 << 26;
@@ -25,19 +30,19 @@ const REPORT: u32 = 1 << 27;
 const EXTENDED: u32 = 1 << 29;
 const TAG: u32 = 1 << 30;
 const MAY_DELAY: u32 = 1 << 31;
-/// The kind of an extended descriptor: without any of them it is no data.
+/// The kind of an extended descriptor. Zero means a context descriptor.
 const KIND: u32 = 0xf << 20;
-/// In the second double word of what is no data.
+/// Bits of a context descriptor's `command`.
 const TCP: u32 = 1 << 24;
 const IPV4: u32 = 1 << 25;
-/// In the last double word of data: sums to be made.
+/// Bits of a data descriptor's `options`: the checksums to insert.
 const IP_SUM: u32 = 1 << 8;
 const DATA_SUM: u32 = 1 << 9;
-/// Where a descriptor says that it was used.
-const STATUS: u64 = 12;
+/// The status byte of a descriptor, and its done bit.
+const STATUS: u64 = offset_of!(DataDescriptor, options) as u64;
 const USED: u8 = 1;
 
-/// The driver's queue makes no sense.
+/// A driver's mistake with a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RingFault {
     #[error("a descriptor or a buffer is outside of memory")]
@@ -46,28 +51,27 @@ pub(super) enum RingFault {
     Order,
 }
 
-/// What a driver has said once of many frames to come.
+/// The offload parameters of the frames that follow a context descriptor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Context {
-    /// Where the IP header begins, where its sum goes, its last byte.
+    /// The offsets of the IP header, of its checksum and of its last byte.
     ip: (u8, u8, u16),
-    /// The same of what is in the packet; it ends with the frame if that is 0.
+    /// The same for the transport segment. An end of 0 means the end of the frame.
     data: (u8, u8, u16),
     /// [`TCP`], [`IPV4`].
     kind: u32,
-    /// Of each segment: how long its headers are, and how much data follows.
+    /// The header length and the payload size of each segment.
     segment: (u8, u16),
 }
 
 impl Context {
-    fn of(descriptor: [u8; 16]) -> Self {
-        let word = |at: usize| u16::from_le_bytes([descriptor[at], descriptor[at + 1]]);
+    fn of(it: ContextDescriptor) -> Self {
         Self {
-            ip: (descriptor[0], descriptor[1], word(2)),
-            data: (descriptor[4], descriptor[5], word(6)),
-            kind: u32::from(descriptor[11]) << 24,
-            segment: (descriptor[13], word(14)),
+            ip: (it.ip_start, it.ip_checksum, it.ip_end),
+            data: (it.data_start, it.data_checksum, it.data_end),
+            kind: it.command & 0xff00_0000,
+            segment: (it.header_len, it.segment_size),
         }
     }
 
@@ -97,25 +101,25 @@ impl Context {
     }
 }
 
-/// What is to be done with a frame: the third double word of its last descriptor, and the fourth one of its first.
+/// A frame's offloads: `command` of its last descriptor, and `options` of its first.
 #[derive(Debug, Clone, Copy, Default)]
 struct Wanted {
     command: u32,
     options: u32,
 }
 
-/// What was found in a ring.
+/// The next item of a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// Not yet a whole frame.
+    /// The ring has no complete frame.
     Nothing,
-    /// What is true of the frames to come. The next descriptor has that number.
+    /// A context descriptor, with the index of the descriptor after it.
     Context(u32),
-    /// A frame, which is ready for [`Gatherer::send`], or none that can be sent. As above.
+    /// A frame, which is ready for [`Gatherer::send`] if it is good.
     Frame { next: u32, is_good: bool },
 }
 
-/// Makes frames of descriptors.
+/// Assembles frames from descriptors.
 pub(super) struct Gatherer {
     /// The header for the host's kernel, and a frame. What is still in `buffers` is not filled in.
     bytes: Box<[u8]>,
@@ -123,7 +127,7 @@ pub(super) struct Gatherer {
     /// The end of the frame, which is sent from guest memory.
     buffers: Segments,
     parts: Vec<IoVec>,
-    /// Descriptors whose driver wants to know when they were used.
+    /// The descriptors that ask for a status report.
     reports: Vec<GuestAddress>,
     /// One of them does not allow the interrupt to be delayed.
     pub(super) is_urgent: bool,
@@ -163,7 +167,7 @@ impl Gatherer {
         Ok(unsafe { backend.send(&self.parts) }.is_ok())
     }
 
-    /// Takes what is next in the ring, and changes nothing of it.
+    /// Reads the next item of the ring without changing the ring.
     pub(super) fn take(
         &mut self,
         ring: &Ring,
@@ -179,11 +183,8 @@ impl Gatherer {
         while at != ring.tail {
             let place = ring.place(at);
             let descriptor: [u8; 16] = mem.read_obj(place).map_err(|_| RingFault::Outside)?;
-            let [address, rest] = [0, 8].map(|half| {
-                let half = descriptor[half..].first_chunk();
-                half.map_or(0, |half| u64::from_le_bytes(*half))
-            });
-            let (command, last) = (rest as u32, (rest >> 32) as u32);
+            let data: DataDescriptor = transmute!(descriptor);
+            let (address, command, last) = (data.address, data.command, data.options);
             at = ring.behind(at, 1);
             if command & REPORT != 0 {
                 self.reports.push(place);
@@ -194,14 +195,14 @@ impl Gatherer {
                 if options.is_some() {
                     return Err(RingFault::Order);
                 }
-                *context = Context::of(descriptor);
+                *context = Context::of(transmute!(descriptor));
                 return Ok(Taken::Context(at));
             }
             let length = command & if is_extended { 0xf_ffff } else { 0xffff };
             fits &= self.gather(address, length);
             let options = *options.get_or_insert(last);
             if command & LAST != 0 {
-                // Sums are asked for in the first one, a VLAN tag in the last.
+                // The first descriptor requests checksums, and the last one a VLAN tag.
                 let options = if is_extended {
                     options & 0xffff | last & !0xffff
                 } else {
@@ -239,7 +240,7 @@ impl Gatherer {
         is_read.then_some(()).ok_or(RingFault::Outside)
     }
 
-    /// Tells the driver what was used, and whether it wanted to know.
+    /// Sets the done bits that the driver asked for. Returns whether there were any.
     pub(super) fn report(&self, mem: &GuestMemory) -> Result<bool, RingFault> {
         for descriptor in &self.reports {
             let status = GuestAddress(descriptor.0 + STATUS);
@@ -249,7 +250,7 @@ impl Gatherer {
         Ok(!self.reports.is_empty())
     }
 
-    /// Does what is to be done with the frame, or has the host's kernel do it. False if that makes no sense.
+    /// Performs the offloads, or passes them to the host's kernel. Returns false if invalid.
     fn finish(&mut self, context: &Context, wanted: Wanted) -> bool {
         let (header, frame) = self.bytes[..self.length].split_at_mut(HEADER_LEN);
         header.fill(0);
@@ -263,7 +264,7 @@ impl Gatherer {
                 put_sum(frame, start, frame.len(), at)
             }
             false => Some(()),
-            true if command & SEGMENTS != 0 => divide(header, frame, context),
+            true if command & SEGMENTS != 0 => prepare_segments(header, frame, context),
             true => {
                 let Context { ip, data, .. } = context.for_checksums(frame);
                 let ip_end = usize::from(ip.2) + 1;
@@ -285,7 +286,7 @@ impl Gatherer {
         is_done.is_some() && is_tagged && self.length > HEADER_LEN
     }
 
-    /// Puts a VLAN tag into the frame, behind its addresses.
+    /// Inserts a VLAN tag after the addresses.
     fn tag(&mut self, tag: u16) -> bool {
         let at = HEADER_LEN + 12;
         if self.length < at || self.length + 4 > self.bytes.len() {
@@ -296,7 +297,7 @@ impl Gatherer {
         let [a, b] = tag.to_be_bytes();
         self.bytes[at..at + 4].copy_from_slice(&[0x81, 0, a, b]);
         self.length += 4;
-        // What the header says of the frame is four bytes further, too.
+        // The header's offsets move by the length of the tag.
         if let Some(bytes) = self.bytes.first_chunk_mut() {
             let mut header = Header::parse(bytes);
             header.add_tag();
@@ -306,7 +307,7 @@ impl Gatherer {
     }
 }
 
-/// Leaves the sum of all that follows the headers to the host's kernel.
+/// Passes the transport checksum to the host's kernel.
 fn leave_sum(header: &mut [u8], frame: &[u8], (start, at, _): (u8, u8, u16)) -> Option<()> {
     let (start, at) = (u16::from(start), u16::from(at));
     let offset = at.checked_sub(start)?;
@@ -317,9 +318,9 @@ fn leave_sum(header: &mut [u8], frame: &[u8], (start, at, _): (u8, u8, u16)) -> 
     Some(())
 }
 
-/// Leaves it to the host's kernel to divide what TCP has to send. It is given the packet as if it fitted into one; the driver has left out all that
-/// depends on its length.
-fn divide(header: &mut [u8], frame: &mut [u8], context: &Context) -> Option<()> {
+/// Passes TCP segmentation to the host's kernel, which expects one long packet. The driver has
+/// left out every field that depends on the length.
+fn prepare_segments(header: &mut [u8], frame: &mut [u8], context: &Context) -> Option<()> {
     let (headers, size) = context.segment;
     let (ip, tcp) = (usize::from(context.ip.0), usize::from(context.data.0));
     if context.kind & TCP == 0 || size == 0 || usize::from(headers) > frame.len() {

@@ -9,10 +9,12 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::TARGETS;
 use super::device::Model;
+use super::layout::{EventAck, Header, Init, InitReply, TaskReply, TaskRequest};
 use super::message::{self, HEADER_BYTES, MESSAGE_BYTES, Message, REMOVAL, Status};
 use super::pages::{Addresses, Pages, Written};
 use super::request::Request;
 use super::unit::{Fault, QUEUE_MAX, Reply, Reset, Shared};
+use crate::devices::common::layout::{view, view_mut};
 use crate::devices::scsi::bus::{Bus, SavedTargets, take_lowest};
 use crate::devices::scsi::worker;
 use crate::memory::GuestMemory;
@@ -26,8 +28,8 @@ const RESET_BUS: u8 = 4;
 const RESET_UNIT: u8 = 5;
 const CLEAR_TASK_SET: u8 = 6;
 /// Their responses.
-const COMPLETE: u64 = 0;
-const NOT_SUPPORTED: u64 = 4;
+const COMPLETE: u8 = 0;
+const NOT_SUPPORTED: u8 = 4;
 
 /// The saved state of an [`Adapter`]. No request is in flight.
 #[derive(Serialize, Deserialize)]
@@ -141,14 +143,24 @@ impl Adapter {
 
     /// Executes any message but a SCSI command, and returns its reply.
     fn execute(&mut self, message: &Message) -> Vec<u8> {
-        match message.function() {
+        let header = message.header();
+        let echo = |len, argument, port| {
+            let mut bytes = message.reply(len, Status::Success);
+            let reply: &mut Header = view_mut(&mut bytes);
+            (reply.argument, reply.port) = (argument, port);
+            bytes
+        };
+        match header.function {
             message::MANAGE_TASKS => self.manage_tasks(message),
             message::INITIALIZE => {
                 let status = match self.shared.with(|unit| unit.initialize(message.setup())) {
                     true => Status::Success,
                     false => Status::InvalidState,
                 };
-                message.reply(20, status, &[message.echo(0, 1), message.echo(5, 2)])
+                let mut bytes = message.reply(size_of::<InitReply>(), status);
+                let (init, reply): (&Init, &mut InitReply) = (view(&message.0), view_mut(&mut bytes));
+                (reply.who, reply.devices_and_buses) = (init.who, init.devices_and_buses);
+                bytes
             }
             message::FACTS => {
                 let setup = self.shared.with(|unit| unit.setup);
@@ -156,24 +168,22 @@ impl Adapter {
             }
             message::CONFIGURE => self.configure(message),
             message::PORT_FACTS => message.port_facts(self.model),
-            message::ENABLE_PORT => message.reply(20, Status::Success, &[message.echo(6, 1)]),
+            message::ENABLE_PORT => echo(20, 0, header.port),
             message::NOTIFY => {
-                self.events = (message.0[0] != 0).then(|| message.context());
+                self.events = (header.argument != 0).then(|| message.context());
                 message.events_switched(self.events.is_some())
             }
             message::ACKNOWLEDGE => {
-                let target = message.word(0x10) ^ REMOVAL;
+                let target = view::<EventAck>(&message.0).event_context.get() ^ REMOVAL;
                 if target < TARGETS.into() {
                     self.bus.unconfirmed &= !(1 << target);
                 }
-                message.reply(20, Status::Success, &[])
+                message.reply(20, Status::Success)
             }
             // There is no image to exchange, and no table of persistent targets to clear.
-            message::UPLOAD_FIRMWARE => message.reply(24, Status::Success, &[message.echo(0, 1)]),
-            message::DOWNLOAD_FIRMWARE | message::CONTROL_SAS => {
-                message.reply(20, Status::Success, &[message.echo(0, 1)])
-            }
-            _ => message.reply(20, Status::InvalidFunction, &[]),
+            message::UPLOAD_FIRMWARE => echo(24, header.argument, 0),
+            message::DOWNLOAD_FIRMWARE | message::CONTROL_SAS => echo(20, header.argument, 0),
+            _ => message.reply(20, Status::InvalidFunction),
         }
     }
 
@@ -192,14 +202,15 @@ impl Adapter {
     /// Ends commands. The driver reuses their buffers as soon as it has the reply. Succeeds for an
     /// absent target too, because Linux resets a disk that has been removed.
     fn manage_tasks(&mut self, message: &Message) -> Vec<u8> {
-        let [target, bus, _, _, _, function, ..] = message.0;
+        let task: &TaskRequest = view(&message.0);
+        let (target, bus, function) = (task.target, task.bus, task.task_type);
         let before = self.bus.work.finished.len();
         let (mut status, mut response) = (Status::Success, COMPLETE);
         match function {
             _ if bus != 0 => status = Status::InvalidBus,
             ABORT_TASK => {
                 self.shared.aborts.count();
-                self.bus.abort(message.word(0x30).into(), target);
+                self.bus.abort(task.task_context.get().into(), target);
             }
             ABORT_TASK_SET | CLEAR_TASK_SET | RESET_UNIT | RESET_TARGET | RESET_BUS => {
                 self.shared.resets.count();
@@ -208,10 +219,12 @@ impl Adapter {
             }
             _ => response = NOT_SUPPORTED,
         }
-        let ended = (self.bus.work.finished.len() - before) as u64;
-        let (address, function) = (message.echo(0, 2), message.echo(5, 1));
-        let fields = [address, (4, 1, response), function, (0x14, 4, ended)];
-        message.reply(24, status, &fields)
+        let ended = (self.bus.work.finished.len() - before) as u32;
+        let mut bytes = message.reply(size_of::<TaskReply>(), status);
+        let reply: &mut TaskReply = view_mut(&mut bytes);
+        (reply.target, reply.bus, reply.task_type) = (target, bus, function);
+        (reply.response, reply.terminated) = (response, ended.into());
+        bytes
     }
 
     /// Announces the disks that have come and gone. Removals go first, because a target may have

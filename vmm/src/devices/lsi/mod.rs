@@ -16,6 +16,7 @@ mod device;
 mod unit;
 
 mod adapter;
+mod layout;
 mod message;
 mod pages;
 mod request;

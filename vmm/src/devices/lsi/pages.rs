@@ -7,8 +7,14 @@ use vm_memory::{Bytes, GuestAddress};
 
 use super::TARGETS;
 use super::device::Model;
-use super::message::{Field, Message, OWN_TARGET, Status, put};
+use super::layout::{
+    AddressPage, ChipPage, Config, ConfigRequest, ControllerPage0, ExtendedHeader, FlagsPage, Header,
+    NamesPage, PageHeader, PortPage0, PortPage2, SasDevicePage, SasDevicePage2, SasPhyPage0,
+    SasUnitPage0, SasUnitPage1,
+};
+use super::message::{Message, OWN_TARGET, Status};
 use super::request::{IS_64_BIT, LENGTH};
+use crate::devices::common::layout::{view, view_mut};
 use crate::memory::GuestMemory;
 
 /// Page types. Those above [`EXTENDED`] have a longer header, with that value as its type.
@@ -35,12 +41,12 @@ const READ_DEFAULT: u8 = 5;
 const READ_STORED: u8 = 6;
 
 /// The kinds of SAS devices: an end device that is an SSP target, or an initiator of all protocols.
-pub(super) const DISK_INFO: u64 = 0x0401;
-const INITIATOR_INFO: u64 = 0x0071;
+pub(super) const DISK_INFO: u32 = 0x0401;
+const INITIATOR_INFO: u32 = 0x0071;
 /// Link rates: none, 3 Gbit/s, and the range from 1.5 to 3.
-const NO_LINK: u64 = 0x02;
-const RATE: u64 = 0x09;
-const RATES: u64 = 0x98;
+const NO_LINK: u8 = 0x02;
+const RATE: u8 = 0x09;
+const RATES: u8 = 0x98;
 
 /// The version and the length in bytes of the pages of a type, by page number.
 fn layouts(model: Model, kind: u8) -> &'static [(u8, usize)] {
@@ -95,12 +101,12 @@ impl Addresses {
 }
 
 /// The handle of the controller's end of a link.
-pub(super) fn phy_handle(target: u8) -> u64 {
-    u64::from(target) + 1
+pub(super) fn phy_handle(target: u8) -> u16 {
+    u16::from(target) + 1
 }
 
-pub(super) fn disk_handle(target: u8) -> u64 {
-    phy_handle(target) + u64::from(TARGETS)
+pub(super) fn disk_handle(target: u8) -> u16 {
+    phy_handle(target) + u16::from(TARGETS)
 }
 
 /// A page's type, its number, and the target or phy that it describes.
@@ -124,52 +130,56 @@ pub(super) struct Pages<'a> {
 impl Pages<'_> {
     /// Executes a `MSG_CONFIG` request and returns its reply.
     pub(super) fn execute(&mut self, message: &Message) -> Vec<u8> {
-        let (number, kind) = match (message.0[0x16], message.0[0x17] & EXTENDED) {
-            (number, EXTENDED) => (number, message.0[6].max(EXTENDED)),
+        let request: &ConfigRequest = view(&message.0);
+        let asked = &request.config;
+        let (number, kind) = match (asked.header.number, asked.header.kind & EXTENDED) {
+            (number, EXTENDED) => (number, asked.extended_kind.max(EXTENDED)),
             plain => plain,
         };
-        let echo = [
-            message.echo(0, 1),
-            message.echo(6, 1),
-            message.echo(0x14, 4),
-        ];
         let all = layouts(self.model, kind);
-        let Some(&(version, len)) = all.get(usize::from(number)).filter(|it| it.1 > 0) else {
-            return match all.is_empty() {
-                true => message.reply(24, Status::InvalidPageType, &echo),
-                false => message.reply(24, Status::InvalidPage, &echo),
-            };
+        let missing = match all.is_empty() {
+            true => Status::InvalidPageType,
+            false => Status::InvalidPage,
         };
-        let (mut page, words) = (vec![0; len], len as u64 / 4);
+        let mut bytes = message.reply(size_of::<Config>(), missing);
+        let reply: &mut Config = view_mut(&mut bytes);
+        (reply.action, reply.extended_kind) = (asked.action, asked.extended_kind);
+        reply.header = asked.header;
+        let Some(&(version, len)) = all.get(usize::from(number)).filter(|it| it.1 > 0) else {
+            return bytes;
+        };
+        let (mut page, words) = (vec![0; len], len as u16 / 4);
         let attribute = if is_changeable(kind, number) {
             CHANGEABLE
         } else {
             0
         };
-        (page[0], page[2], page[3]) = (version, number, kind.min(EXTENDED) | attribute);
-        match kind > EXTENDED {
-            true => put(&mut page, &[(4, 2, words), (6, 1, kind.into())]),
-            false => page[1] = words as u8,
-        }
-        let mut reply = message.reply(24, Status::Success, &echo);
-        reply[0x14..].copy_from_slice(&page[..4]);
+        reply.header = PageHeader {
+            version,
+            words: if kind > EXTENDED { 0 } else { words as u8 },
+            number,
+            kind: kind.min(EXTENDED) | attribute,
+        };
+        *view_mut::<PageHeader>(&mut page) = reply.header;
         if kind > EXTENDED {
-            put(&mut reply, &[(4, 2, words)]);
+            let header: &mut ExtendedHeader = view_mut(&mut page);
+            (header.words, header.kind) = (words.into(), kind);
+            reply.extended_words.set(words);
         }
-        if let Err(status) = self.transfer(message, (kind, number), page) {
-            put(&mut reply, &[(14, 2, status as u64)]);
-        }
-        reply
+        let failure = self.transfer(request, (kind, number), page).err();
+        let status = failure.unwrap_or(Status::Success) as u16;
+        view_mut::<Header>(&mut bytes).status.set(status);
+        bytes
     }
 
     /// Performs the request's action on a page that has only its header so far.
     fn transfer(
         &mut self,
-        message: &Message,
+        request: &ConfigRequest,
         (kind, number): (u8, u8),
         mut page: Vec<u8>,
     ) -> Result<(), Status> {
-        let (action, address) = (message.0[0], message.word(0x18));
+        let (action, address) = (request.config.action, request.page_address.get());
         match action {
             READ_HEADER => return Ok(()),
             READ_CURRENT..=READ_STORED => {}
@@ -186,13 +196,13 @@ impl Pages<'_> {
             std::iter::zip(&mut page[4..], body).for_each(|(byte, new)| *byte = *new);
         }
 
-        let element = message.word(0x1c);
+        let element = request.buffer.head.get();
         let high = if element & IS_64_BIT == 0 {
             0
         } else {
-            message.word(0x24)
+            request.buffer.high.get()
         };
-        let at = GuestAddress(u64::from(high) << 32 | u64::from(message.word(0x20)));
+        let at = GuestAddress(u64::from(high) << 32 | u64::from(request.buffer.low.get()));
         let (len, mem) = (page.len().min((element & LENGTH) as usize), self.mem);
         let moved = match action {
             SET_DEFAULT => {
@@ -221,7 +231,7 @@ impl Pages<'_> {
 
     /// The target or phy that a page address selects, and whether it means the disk there.
     fn subject(&self, kind: u8, address: u32) -> Option<(u8, bool)> {
-        let (form, value) = (address >> 28, u64::from(address as u16));
+        let (form, value) = (address >> 28, address as u16);
         let all = || 0..TARGETS;
         let disk = |is_wanted: &dyn Fn(u8) -> bool| {
             let found = all().find(|it| self.has_disk(*it) && is_wanted(*it));
@@ -229,12 +239,12 @@ impl Pages<'_> {
         };
         match (kind, form) {
             (DEVICE, _) | (SAS_PHY, 0 | 1) => {
-                let found = all().find(|it| u64::from(*it) == value);
+                let found = all().find(|it| u16::from(*it) == value);
                 found.map(|target| (target, self.has_disk(target)))
             }
             // The disk after a handle, or the first one.
             (SAS_DEVICE, 0) => disk(&|it| disk_handle(it) > value || value == 0xffff),
-            (SAS_DEVICE, 1) => disk(&|it| u64::from(it) == value),
+            (SAS_DEVICE, 1) => disk(&|it| u16::from(it) == value),
             (SAS_DEVICE, 2) => disk(&|it| disk_handle(it) == value)
                 .or_else(|| Some((all().find(|it| phy_handle(*it) == value)?, false))),
             (SAS_PHY | SAS_DEVICE, _) => None,
@@ -244,96 +254,95 @@ impl Pages<'_> {
 
     fn fill(&self, (kind, number, target): Key, is_disk: bool, page: &mut [u8]) {
         let (identity, own) = (self.model.identity(), self.addresses.0);
-        let (device, revision) = (identity.device.into(), identity.revision.into());
-        let if_disk = |value| if is_disk { value } else { 0 };
         let (address, handle, info) = match is_disk {
             true => (self.addresses.disk(target), disk_handle(target), DISK_INFO),
             false => (own, phy_handle(target), INITIATOR_INFO),
         };
-        let (phy, id) = (phy_handle(target), u64::from(target));
-        let fields: &[Field] = match (kind, number) {
-            (IO_UNIT, 0) | (MANUFACTURING, 5) => &[(4, 8, own)],
+        let own_target = u32::from(OWN_TARGET);
+        match (kind, number) {
+            (IO_UNIT, 0) | (MANUFACTURING, 5) => view_mut::<AddressPage>(page).address.set(own),
             // One PCI function, without RAID.
-            (IO_UNIT, 1) => &[(4, 4, 0x41)],
-            (CONTROLLER, 0) => &[
-                (0x0c, 2, identity.vendor.into()),
-                (0x0e, 2, device),
-                (0x10, 1, revision),
-                (0x14, 4, identity.class.into()),
-                (0x18, 2, identity.subsystem_vendor.into()),
-                (0x1a, 2, identity.subsystem.into()),
-            ],
-            (MANUFACTURING, 0) => return self.fill_names(page),
-            (MANUFACTURING, 2 | 3) => &[(4, 2, device), (6, 1, revision)],
+            (IO_UNIT, 1) => view_mut::<FlagsPage>(page).flags.set(0x41),
+            (CONTROLLER, 0) => {
+                let page: &mut ControllerPage0 = view_mut(page);
+                (page.vendor, page.device) = (identity.vendor.into(), identity.device.into());
+                (page.revision, page.class) = (identity.revision, identity.class.into());
+                page.subsystem_vendor.set(identity.subsystem_vendor);
+                page.subsystem.set(identity.subsystem);
+            }
+            (MANUFACTURING, 0) => self.fill_names(view_mut(page)),
+            (MANUFACTURING, 2 | 3) => {
+                let page: &mut ChipPage = view_mut(page);
+                (page.device, page.revision) = (identity.device.into(), identity.revision);
+            }
             // A wide Ultra320 bus with low-voltage differential signals.
-            (PORT, 0) => &[(4, 4, 0xa07f_0807), (8, 4, 3)],
-            (PORT, 1) => &[(4, 4, 1 << (16 + OWN_TARGET) | OWN_TARGET)],
+            (PORT, 0) => {
+                let page: &mut PortPage0 = view_mut(page);
+                (page.capabilities, page.interface) = (0xa07f_0807.into(), 3.into());
+            }
+            (PORT, 1) => {
+                let page: &mut FlagsPage = view_mut(page);
+                page.flags.set(1 << (16 + own_target) | own_target);
+            }
             (PORT, 2) => {
+                let page: &mut PortPage2 = view_mut(page);
                 // Each target is scanned and queues commands.
-                for settings in page[12..].chunks_mut(4) {
-                    settings.copy_from_slice(&[10, 8, 0x0f, 0]);
-                }
+                page.devices.fill([10, 8, 0x0f, 0]);
                 // No domain validation, and both the BIOS and the driver use the controller.
-                &[(4, 4, 0x60), (8, 4, 0x30 | OWN_TARGET)]
+                (page.flags, page.settings) = (0x60.into(), (0x30 | own_target).into());
             }
-            (SAS_IO_UNIT, 0 | 1) => return self.fill_phys(number, page),
-            (SAS_PHY, 0) => &[
-                (0x08, 2, phy),
-                (0x0c, 8, own),
-                (0x14, 2, if_disk(handle)),
-                (0x16, 1, id),
-                (0x18, 4, if_disk(info)),
-                (0x1c, 1, RATES),
-                (0x1d, 1, RATES),
-            ],
-            (SAS_DEVICE, 0) => &[
-                (0x0c, 8, address),
-                (0x14, 2, if_disk(phy)),
-                (0x16, 1, id),
-                (0x18, 2, handle),
-                (0x1a, 1, if_disk(id)),
-                (0x1c, 4, info),
-                // The device is present, and a disk is mapped to its target for good.
-                (0x20, 2, 1 | if_disk(6)),
-                (0x22, 1, id),
-            ],
-            (SAS_DEVICE, 1) => &[
-                (0x0c, 8, address),
-                (0x18, 2, handle),
-                (0x1a, 1, if_disk(id)),
-            ],
-            (SAS_DEVICE, 2) => &[(0x08, 8, address)],
-            _ => &[],
-        };
-        put(page, fields);
+            // Each phy is a port of its own.
+            (SAS_IO_UNIT, 0) => {
+                let page: &mut SasUnitPage0 = view_mut(page);
+                page.count = TARGETS;
+                for (port, phy) in (0..TARGETS).zip(&mut page.phys) {
+                    (phy.port, phy.rate, phy.handle) = (port, NO_LINK, phy_handle(port).into());
+                    if self.has_disk(port) {
+                        (phy.rate, phy.info) = (RATE, DISK_INFO.into());
+                        phy.attached_handle.set(disk_handle(port));
+                    }
+                }
+            }
+            (SAS_IO_UNIT, 1) => {
+                let page: &mut SasUnitPage1 = view_mut(page);
+                page.count = TARGETS;
+                for (port, phy) in (0..TARGETS).zip(&mut page.phys) {
+                    let info = if self.has_disk(port) { DISK_INFO } else { 0 };
+                    (phy.port, phy.rates, phy.info) = (port, RATES, info.into());
+                }
+            }
+            (SAS_PHY, 0) => {
+                let page: &mut SasPhyPage0 = view_mut(page);
+                (page.owner, page.address) = (phy_handle(target).into(), own.into());
+                (page.attached_phy, page.rates) = (target, [RATES; 2]);
+                if is_disk {
+                    (page.attached_handle, page.attached_info) = (handle.into(), info.into());
+                }
+            }
+            (SAS_DEVICE, 0 | 1) => {
+                let page: &mut SasDevicePage = view_mut(page);
+                (page.address, page.handle) = (address.into(), handle.into());
+                page.target = if is_disk { target } else { 0 };
+                if number == 0 {
+                    (page.phy, page.port, page.info) = (target, target, info.into());
+                    page.parent.set(if is_disk { phy_handle(target) } else { 0 });
+                    // The device is present, and a disk is permanently mapped to its target.
+                    page.flags.set(if is_disk { 7 } else { 1 });
+                }
+            }
+            (SAS_DEVICE, 2) => view_mut::<SasDevicePage2>(page).identifier.set(address),
+            _ => {}
+        }
     }
 
-    fn fill_names(&self, page: &mut [u8]) {
+    fn fill_names(&self, page: &mut NamesPage) {
+        let put = |field: &mut [u8], text: &[u8]| field[..text.len()].copy_from_slice(text);
         let chip = match self.model {
-            Model::Sas => "LSISAS1068",
-            Model::Parallel => "LSI53C1030",
+            Model::Sas => b"LSISAS1068",
+            Model::Parallel => b"LSI53C1030",
         };
-        for (at, text) in [(0x04, chip), (0x14, "B0"), (0x1c, "limiquantix")] {
-            page[at..at + text.len()].copy_from_slice(text.as_bytes());
-        }
-    }
-
-    /// Fills one of the two pages that list the phys. Each phy is a port of its own.
-    fn fill_phys(&self, number: u8, page: &mut [u8]) {
-        let (count, size) = if number == 0 { (0x0c, 16) } else { (0x10, 12) };
-        page[count] = TARGETS;
-        for (target, entry) in (0..TARGETS).zip(page[count + 4..].chunks_mut(size)) {
-            let (rate, info, handle) = match self.has_disk(target) {
-                true => (RATE, DISK_INFO, disk_handle(target)),
-                false => (NO_LINK, 0, 0),
-            };
-            put(entry, &[(0, 1, target.into()), (3, 1, RATES), (4, 4, info)]);
-            if number == 0 {
-                put(
-                    entry,
-                    &[(3, 1, rate), (8, 2, handle), (10, 2, phy_handle(target))],
-                );
-            }
-        }
+        put(&mut page.chip, chip);
+        put(&mut page.revision, b"B0");
+        put(&mut page.board, b"limiquantix");
     }
 }

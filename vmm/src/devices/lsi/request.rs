@@ -1,17 +1,20 @@
 //! SCSI commands (`MSG_SCSI_IO_REQUEST`), their scatter-gather lists and their replies.
 
+use std::mem::offset_of;
+
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
 
+use super::layout::{Element, ScsiReply, ScsiRequest};
 use super::message::{self, Message, SCSI_IO, Status};
 use super::unit::{IS_ADDRESS, Reply, Setup};
+use crate::devices::common::layout::{view, view_mut};
 use crate::devices::common::segments::Segments;
-use crate::devices::scsi::request::{self, BufferError, ELEMENTS_MAX, Outcome, Undelivered, field};
+use crate::devices::scsi::request::{self, BufferError, ELEMENTS_MAX, Outcome, Undelivered};
 use crate::memory::GuestMemory;
 
 /// Where the list starts in a request frame.
-const LIST: u64 = 0x30;
-const REPLY_BYTES: usize = 36;
+const LIST: u64 = size_of::<ScsiRequest>() as u64;
 /// The part of a reply up to the SCSI status.
 const STATUS_BYTES: u16 = 16;
 
@@ -29,11 +32,11 @@ const TO_DEVICE: u8 = 1;
 const TO_GUEST: u8 = 2;
 
 /// The SCSI status that comes with sense data (SAM-5 §5.3).
-const CHECK_CONDITION: u64 = 2;
+const CHECK_CONDITION: u8 = 2;
 /// The state of the SCSI status and the sense data in a reply.
-const SENSE_VALID: u64 = 0x01;
-const SENSE_FAILED: u64 = 0x02;
-const NO_STATUS: u64 = 0x04;
+const SENSE_VALID: u8 = 0x01;
+const SENSE_FAILED: u8 = 0x02;
+const NO_STATUS: u8 = 0x04;
 
 /// A copy of a request. Its list stays in the frame, which is ours until the reply.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -58,22 +61,22 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn parse(message: &Message, frame: u64, setup: Setup) -> Self {
-        let bytes = &message.0;
-        let mut cdb: [u8; 16] = field(bytes, 0x18);
-        cdb[usize::from(bytes[4]).min(16)..].fill(0);
+        let request: &ScsiRequest = view(&message.0);
+        let mut cdb = request.cdb;
+        cdb[usize::from(request.cdb_len).min(16)..].fill(0);
         Self {
             context: message.context(),
             frame,
-            chain: bytes[2],
-            bus: bytes[1],
-            target: bytes[0],
-            lun: u64::from_le_bytes(field(bytes, 0x0c)),
+            chain: request.chain,
+            bus: request.bus,
+            target: request.target,
+            lun: request.lun.get(),
             cdb,
-            cdb_len: bytes[4],
-            direction: bytes[0x17] & 3,
-            data_len: message.word(0x28),
-            sense_address: u64::from(setup.sense_high) << 32 | u64::from(message.word(0x2c)),
-            sense_len: bytes[5],
+            cdb_len: request.cdb_len,
+            direction: (request.control.get() >> 24) as u8 & 3,
+            data_len: request.data_len.get(),
+            sense_address: u64::from(setup.sense_high) << 32 | u64::from(request.sense_low.get()),
+            sense_len: request.sense_len,
             reads_status: setup.reply_bytes >= STATUS_BYTES,
         }
     }
@@ -116,18 +119,14 @@ impl Request {
                 (status, 0, NO_STATUS, 0, 0)
             }
         };
-        let fields = [
-            (0x00, 1, self.target.into()),
-            (0x01, 1, self.bus.into()),
-            (0x04, 1, self.cdb_len.into()),
-            (0x05, 1, self.sense_len.into()),
-            (0x0c, 1, scsi),
-            (0x0d, 1, state),
-            (0x14, 4, bytes),
-            (0x18, 4, sense_len as u64),
-        ];
-        let header = (SCSI_IO, self.context);
-        Reply::Frame(message::reply(header, REPLY_BYTES, status, &fields))
+        let mut frame = message::reply((SCSI_IO, self.context), size_of::<ScsiReply>(), status);
+        let reply: &mut ScsiReply = view_mut(&mut frame);
+        (reply.target, reply.bus) = (self.target, self.bus);
+        (reply.cdb_len, reply.sense_len) = (self.cdb_len, self.sense_len);
+        (reply.scsi_status, reply.scsi_state) = (scsi, state);
+        reply.transferred.set(bytes as u32);
+        reply.sense_count.set(sense_len as u32);
+        Reply::Frame(frame)
     }
 }
 
@@ -159,8 +158,8 @@ impl request::Request for Request {
     /// The list consists of segments. Each may name the place of a chain element, which follows its
     /// last simple element and points to the next segment.
     fn gather(&self, mem: &GuestMemory, segments: &mut Segments) -> Result<(), BufferError> {
-        let word = |at: u64| {
-            let word = mem.read_obj::<u32>(GuestAddress(at));
+        let word = |at: u64, field: usize| {
+            let word = mem.read_obj::<u32>(GuestAddress(at.wrapping_add(field as u64)));
             word.map_err(|_| BufferError::Outside)
         };
         let chain_of = |segment: u64, words: u8| {
@@ -173,10 +172,10 @@ impl request::Request for Request {
                 return Ok(());
             }
             let at = next.ok_or(BufferError::Malformed)?;
-            let (head, low) = (word(at)?, word(at.wrapping_add(4))?);
+            let (head, low) = (word(at, 0)?, word(at, offset_of!(Element, low))?);
             let (high, size) = match head & IS_64_BIT {
-                0 => (0, 8),
-                _ => (word(at.wrapping_add(8))?, 12),
+                0 => (0, offset_of!(Element, high)),
+                _ => (word(at, offset_of!(Element, high))?, size_of::<Element>()),
             };
             let address = u64::from(high) << 32 | u64::from(low);
             match head & KIND {
@@ -186,7 +185,7 @@ impl request::Request for Request {
                     request::push_range(mem, segments, address, len)?;
                     left -= len;
                     next = match (head & ENDS_LIST, head & ENDS_SEGMENT) {
-                        (0, 0) => Some(at.wrapping_add(size)),
+                        (0, 0) => Some(at.wrapping_add(size as u64)),
                         (0, _) => chain.take(),
                         _ => None,
                     };

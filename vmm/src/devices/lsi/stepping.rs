@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use vm_memory::{Bytes, GuestAddress};
 
 use super::adapter::Adapter;
-use super::message::{self, Field, put};
+use super::message;
 use super::unit::*;
 use super::{Lsi, Model};
 use crate::config::RateLimits;
@@ -33,11 +33,13 @@ pub(crate) const DISK_BYTES: usize = 64 << 10;
 /// A simple element that ends its list.
 pub(crate) const ONLY: u32 = 0xd100_0000;
 
-/// A message of `len` bytes.
-pub(crate) fn message(function: u8, len: usize, fields: &[Field]) -> Vec<u8> {
+/// A message of `len` bytes. Each field is an offset, a width in bytes and a value.
+pub(crate) fn message(function: u8, len: usize, fields: &[(usize, usize, u64)]) -> Vec<u8> {
     let mut bytes = vec![0; len];
     bytes[3] = function;
-    put(&mut bytes, fields);
+    for (at, width, value) in fields {
+        bytes[*at..at + width].copy_from_slice(&value.to_le_bytes()[..*width]);
+    }
     bytes
 }
 

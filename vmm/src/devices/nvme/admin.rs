@@ -57,7 +57,7 @@ pub enum Reply {
 
 impl NvmeWorker {
     pub(super) fn admin(&mut self, command: &Command) -> Result<Result<Reply, Status>, QueueFault> {
-        let done = match command.opcode() {
+        let done = match command.opcode {
             _ if !command.is_plain() => Err(Status::INVALID_FIELD),
             CREATE_SUBMISSIONS => return self.create_submissions(command),
             CREATE_COMPLETIONS => return self.create_completions(command),
@@ -70,15 +70,15 @@ impl NvmeWorker {
             SET_FEATURES => {
                 let has_queues = self.submissions.iter().skip(1).any(Option::is_some)
                     || self.completions.iter().skip(1).any(Option::is_some);
-                let (what, value) = (command.dword(10), command.dword(11));
+                let (what, value) = (command.cdw10, command.cdw11);
                 self.features.set(what, value, has_queues)
             }
-            GET_FEATURES => self.features.get(command.dword(10), command.dword(11)),
+            GET_FEATURES => self.features.get(command.cdw10, command.cdw11),
             EVENT_REQUEST => {
                 if self.event_requests.len() == EVENT_REQUESTS_MAX {
                     Err(Status::TOO_MANY_EVENT_REQUESTS)
                 } else {
-                    self.event_requests.push(command.id());
+                    self.event_requests.push(command.id);
                     return Ok(Ok(Reply::Event));
                 }
             }
@@ -93,7 +93,7 @@ impl NvmeWorker {
         command: &Command,
         exists: impl Fn(usize) -> bool,
     ) -> Result<(u16, u16), Status> {
-        let [id, size] = [command.dword(10) as u16, (command.dword(10) >> 16) as u16];
+        let [id, size] = [command.cdw10 as u16, (command.cdw10 >> 16) as u16];
         if !(1..=IO_QUEUES_MAX).contains(&id) || exists(usize::from(id)) {
             return Err(Status::INVALID_QUEUE);
         }
@@ -101,12 +101,12 @@ impl NvmeWorker {
             return Err(Status::INVALID_QUEUE_SIZE);
         }
         const CONTIGUOUS: u32 = 1;
-        if command.dword(11) & CONTIGUOUS == 0
+        if command.cdw11 & CONTIGUOUS == 0
             || self.registers.cc() & ENTRY_SIZES != ENTRY_SIZES_KNOWN
         {
             return Err(Status::INVALID_FIELD);
         }
-        if !command.prp1().is_multiple_of(PAGE) {
+        if !command.prp1.is_multiple_of(PAGE) {
             return Err(Status::PRP_OFFSET);
         }
         Ok((id, size + 1))
@@ -121,12 +121,12 @@ impl NvmeWorker {
             Ok(queue) => queue,
             Err(status) => return Ok(Err(status)),
         };
-        let vector = (command.dword(11) >> 16) as u16;
+        let vector = (command.cdw11 >> 16) as u16;
         if vector > IO_QUEUES_MAX {
             return Ok(Err(Status::INVALID_VECTOR));
         }
-        let vector = (command.dword(11) & INTERRUPTS != 0).then_some(vector);
-        let Ok(mut queue) = Completions::new(id, command.prp1(), size, vector, &self.mem) else {
+        let vector = (command.cdw11 & INTERRUPTS != 0).then_some(vector);
+        let Ok(mut queue) = Completions::new(id, command.prp1, size, vector, &self.mem) else {
             return Ok(Err(Status::INVALID_FIELD));
         };
         self.registers
@@ -147,12 +147,12 @@ impl NvmeWorker {
             Ok(queue) => queue,
             Err(status) => return Ok(Err(status)),
         };
-        let completions = (command.dword(11) >> 16) as u16;
+        let completions = (command.cdw11 >> 16) as u16;
         let known = self.completions.get(usize::from(completions));
         if completions == 0 || !known.is_some_and(Option::is_some) {
             return Ok(Err(Status::INVALID_COMPLETION_QUEUE));
         }
-        let Ok(mut queue) = Submissions::new(id, command.prp1(), size, completions, &self.mem)
+        let Ok(mut queue) = Submissions::new(id, command.prp1, size, completions, &self.mem)
         else {
             return Ok(Err(Status::INVALID_FIELD));
         };
@@ -167,13 +167,13 @@ impl NvmeWorker {
     }
 
     fn delete_submissions(&mut self, command: &Command) -> Result<Reply, Status> {
-        let id = usize::from(command.dword(10) as u16);
+        let id = usize::from(command.cdw10 as u16);
         let place = self.submissions.get_mut(id).filter(|_| id > 0);
         let place = place.ok_or(Status::INVALID_QUEUE)?;
         match place {
             Some(queue) if queue.deleted_by.is_none() => {
                 if queue.in_flight > 0 {
-                    queue.deleted_by = Some(command.id());
+                    queue.deleted_by = Some(command.id);
                     return Ok(Reply::Later);
                 }
                 *place = None;
@@ -184,7 +184,7 @@ impl NvmeWorker {
     }
 
     fn delete_completions(&mut self, command: &Command) -> Result<u32, Status> {
-        let id = command.dword(10) as u16;
+        let id = command.cdw10 as u16;
         let place = self.completions.get_mut(usize::from(id));
         let place = place.filter(|place| id > 0 && place.is_some());
         let place = place.ok_or(Status::INVALID_QUEUE)?;
@@ -210,7 +210,7 @@ impl NvmeWorker {
         &mut self,
         command: &Command,
     ) -> Result<Result<Reply, Status>, QueueFault> {
-        let [values, events] = [command.prp1(), command.prp2()];
+        let [values, events] = [command.prp1, command.prp2];
         let usable = |at: u64| {
             at.is_multiple_of(PAGE)
                 && GuestMemoryBackend::check_range(&*self.mem, GuestAddress(at), PAGE as usize)
@@ -240,7 +240,7 @@ impl NvmeWorker {
     /// Gives the driver the page, or a part of it.
     fn send(&mut self, command: &Command, from: usize, to: usize) -> Result<u32, Status> {
         let bytes = self.page.get(from..to).unwrap_or_default();
-        let (prp1, prp2) = (command.prp1(), command.prp2());
+        let (prp1, prp2) = (command.prp1, command.prp2);
         prp::gather(
             prp1,
             prp2,
@@ -259,9 +259,9 @@ impl NvmeWorker {
         const OF_CONTROLLER: u8 = 1;
         const ACTIVE: u8 = 2;
         const DESCRIPTORS: u8 = 3;
-        let namespace = command.namespace();
+        let namespace = command.namespace;
         let (identity, has_pin) = (&self.identity, self.registers.pin.is_in_use());
-        *self.page = match command.dword(10) as u8 {
+        *self.page = match command.cdw10 as u8 {
             OF_NAMESPACE | DESCRIPTORS if namespace != NAMESPACE => {
                 return Err(Status::INVALID_NAMESPACE);
             }
@@ -277,9 +277,10 @@ impl NvmeWorker {
 
     fn get_log_page(&mut self, command: &Command) -> Result<u32, Status> {
         const RETAIN: u32 = 1 << 15;
-        let what = command.dword(10);
-        let words = u64::from(what >> 16) | u64::from(command.dword(11) & 0xffff) << 16;
-        let (len, offset) = ((words + 1) * 4, command.quad(12));
+        let what = command.cdw10;
+        let words = u64::from(what >> 16) | u64::from(command.cdw11 & 0xffff) << 16;
+        let offset = u64::from(command.cdw12) | u64::from(command.cdw13) << 32;
+        let len = (words + 1) * 4;
         if len > DATA_MAX || !offset.is_multiple_of(4) {
             return Err(Status::INVALID_FIELD);
         }

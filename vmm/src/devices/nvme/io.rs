@@ -73,18 +73,19 @@ pub fn parse(
     if !command.is_plain() {
         return Err(Status::INVALID_FIELD);
     }
-    let all = command.opcode() == FLUSH && command.namespace() == u32::MAX;
-    if command.namespace() != NAMESPACE && !all {
+    let all = command.opcode == FLUSH && command.namespace == u32::MAX;
+    if command.namespace != NAMESPACE && !all {
         return Err(Status::INVALID_NAMESPACE);
     }
     let writable = match limits.access {
         Access::ReadWrite => Ok(()),
         Access::ReadOnly => Err(Status::WRITE_PROTECTED),
     };
-    let forced = command.dword(12) & FORCE_UNIT_ACCESS != 0;
-    let blocks = u64::from(command.dword(12) & 0xffff) + 1;
-    let whole = || range(command.quad(10), blocks, limits);
-    match command.opcode() {
+    let forced = command.cdw12 & FORCE_UNIT_ACCESS != 0;
+    let blocks = u64::from(command.cdw12 & 0xffff) + 1;
+    let first = u64::from(command.cdw10) | u64::from(command.cdw11) << 32;
+    let whole = || range(first, blocks, limits);
+    match command.opcode {
         FLUSH => Ok(Task::then_flush(None, true, 0)),
         opcode @ (READ | WRITE) => {
             if opcode == WRITE {
@@ -94,7 +95,7 @@ pub fn parse(
             if len > DATA_MAX {
                 return Err(Status::INVALID_FIELD);
             }
-            prp::gather(command.prp1(), command.prp2(), len, mem, segments)?;
+            prp::gather(command.prp1, command.prp2, len, mem, segments)?;
             Ok(match opcode {
                 WRITE => {
                     Task::then_flush(Some(DiskOp::Write { offset }), forced || !may_cache, len)
@@ -110,7 +111,7 @@ pub fn parse(
         WRITE_ZEROES => {
             writable?;
             let Range { offset, len } = whole()?;
-            let unmap = command.dword(12) & DEALLOCATE != 0;
+            let unmap = command.cdw12 & DEALLOCATE != 0;
             let op = DiskOp::WriteZeroes { offset, len, unmap };
             Ok(Task::then_flush(Some(op), forced || !may_cache, 0))
         }
@@ -146,12 +147,12 @@ fn deallocate(
     ranges: &mut Vec<Range>,
 ) -> Result<(), Status> {
     const DEALLOCATE: u32 = 1 << 2;
-    let count = (command.dword(10) & 0xff) as usize + 1;
+    let count = (command.cdw10 & 0xff) as usize + 1;
     let mut bytes = [0; RANGE_BYTES * RANGES_MAX];
     let bytes = &mut bytes[..count * RANGE_BYTES];
     prp::gather(
-        command.prp1(),
-        command.prp2(),
+        command.prp1,
+        command.prp2,
         bytes.len() as u64,
         mem,
         segments,
@@ -160,7 +161,7 @@ fn deallocate(
         return Err(Status::DATA_TRANSFER);
     }
     // Other attributes are advice that we do not take.
-    if command.dword(11) & DEALLOCATE == 0 {
+    if command.cdw11 & DEALLOCATE == 0 {
         return Ok(());
     }
     for entry in bytes.chunks_exact(RANGE_BYTES) {

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use zerocopy::{FromZeros, IntoBytes};
 
-use super::command::{COMMAND_BYTES, Command, Status};
+use super::command::{Command, Status};
 use super::registers::Registers;
 use crate::memory::GuestMemory;
 
@@ -125,7 +126,7 @@ impl Submissions {
         mem: &GuestMemory,
     ) -> Result<Self, QueueFault> {
         let base = GuestAddress(base);
-        check(base, usize::from(size) * COMMAND_BYTES, mem)?;
+        check(base, usize::from(size) * size_of::<Command>(), mem)?;
         Ok(Self {
             id,
             base,
@@ -141,7 +142,7 @@ impl Submissions {
 
     /// Whether one that was saved can be the queue of that number.
     pub fn fits(&self, id: u16, completions_max: u16, mem: &GuestMemory) -> bool {
-        let bytes = usize::from(self.size) * COMMAND_BYTES;
+        let bytes = usize::from(self.size) * size_of::<Command>();
         self.id == id
             && self.size > 1
             && self.head.max(self.tail) < self.size
@@ -189,16 +190,16 @@ impl Submissions {
     }
 
     /// The next command, which stays in the queue.
-    pub fn peek(&self, mem: &GuestMemory) -> Result<Option<Command>, QueueFault> {
+    pub(super) fn peek(&self, mem: &GuestMemory) -> Result<Option<Command>, QueueFault> {
         if self.is_empty() {
             return Ok(None);
         }
-        let mut bytes = [0; COMMAND_BYTES];
+        let mut command = Command::new_zeroed();
         // The whole ring was found in memory when it was made, so no sum overflows.
-        let at = self.base.0 + u64::from(self.head) * COMMAND_BYTES as u64;
-        mem.read_slice(&mut bytes, GuestAddress(at))
+        let at = self.base.0 + u64::from(self.head) * size_of::<Command>() as u64;
+        mem.read_slice(command.as_mut_bytes(), GuestAddress(at))
             .map_err(|_| QueueFault::Memory)?;
-        Ok(Some(Command(bytes)))
+        Ok(Some(command))
     }
 
     /// The command that was looked at is taken.

@@ -400,7 +400,7 @@ impl NvmeWorker {
             }
             match self.admin(&command)? {
                 Ok(Reply::Now(result)) => {
-                    self.post_completion(0, command.id(), Status::SUCCESS, result)?;
+                    self.post_completion(0, command.id, Status::SUCCESS, result)?;
                 }
                 Ok(Reply::Later) => {}
                 // The entry is reserved again when an event occurs.
@@ -411,7 +411,7 @@ impl NvmeWorker {
                 }
                 Err(status) => {
                     self.count_refusal("NVMe admin", &command, status);
-                    self.post_completion(0, command.id(), status, 0)?;
+                    self.post_completion(0, command.id, status, 0)?;
                 }
             }
         }
@@ -476,7 +476,7 @@ impl NvmeWorker {
                 queue.advance();
             }
             let status = match task {
-                Ok(task) => match self.begin(id as u16, command.id(), task) {
+                Ok(task) => match self.begin(id as u16, command.id, task) {
                     None => continue,
                     Some(status) => status,
                 },
@@ -485,18 +485,19 @@ impl NvmeWorker {
             if status.is_refusal() {
                 self.count_refusal("NVMe I/O", &command, status);
             }
-            self.post_completion(id as u16, command.id(), status, 0)?;
+            self.post_completion(id as u16, command.id, status, 0)?;
         }
         Ok(false)
     }
 
     fn count_refusal(&self, set: &'static str, command: &Command, status: Status) {
         self.counters.refused.count();
-        let (status, dwords) = (status.0, [1, 10, 11, 12].map(|it| command.dword(it)));
+        let dwords = [command.namespace, command.cdw10, command.cdw11, command.cdw12];
+        let status = status.0;
         let details = format_args!("status {status:#06x}, dwords 1 and 10 to 12 {dwords:08x?}");
         self.counters
             .refusals
-            .report(set, command.opcode(), details);
+            .report(set, command.opcode, details);
     }
 
     /// Posts a completion into its reserved entry. After the last command of a queue that is being

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use vmm_sys_util::eventfd::EventFd;
 
 use super::interrupt::{self, Interrupt};
+use super::layout::{SetupMessages, SetupRings};
 use super::request::Request;
 use super::rings::{Message, RingError, Rings};
 use crate::config::ScsiAddress;
@@ -167,16 +168,16 @@ impl Adapter {
     }
 
     /// Replaces the rings. A failed setup leaves none.
-    pub(super) fn set_up_rings(&mut self, words: &[u32]) -> Result<(), RingError> {
+    pub(super) fn set_up_rings(&mut self, setup: &SetupRings) -> Result<(), RingError> {
         self.reset();
-        self.rings = Some(Rings::new(words, &self.bus.work.mem)?);
+        self.rings = Some(Rings::new(setup, &self.bus.work.mem)?);
         Ok(())
     }
 
     /// Sets up the message ring. By definition, this does nothing before the other rings exist.
-    pub(super) fn set_up_messages(&mut self, words: &[u32]) -> Result<(), RingError> {
+    pub(super) fn set_up_messages(&mut self, setup: &SetupMessages) -> Result<(), RingError> {
         match &mut self.rings {
-            Some(rings) => rings.add_messages(words, &self.bus.work.mem),
+            Some(rings) => rings.add_messages(setup, &self.bus.work.mem),
             None => Ok(()),
         }
     }

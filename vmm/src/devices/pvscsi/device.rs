@@ -12,14 +12,19 @@ use std::sync::{Arc, Mutex};
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
+use zerocopy::{FromZeros, IntoBytes};
 
 use super::adapter::{Adapter, AdapterState, Shared};
 use super::interrupt::Interrupt;
+use super::layout::{
+    Abort, ControllerPage, ReadConfig, ResetDevice, SetupMessages, SetupRings,
+};
 use super::request::{CHECK_CONDITION, HostStatus};
-use super::rings::{MESSAGE_SETUP_WORDS, RingError, SETUP_WORDS, quad};
+use super::rings::RingError;
 use crate::config::ScsiAddress;
 use crate::devices::common::fault::FaultLog;
 use crate::devices::common::health::Health;
+use crate::devices::common::layout::view;
 use crate::devices::common::worker_thread::WorkerThread;
 use crate::devices::scsi::worker::{Start, Targets};
 use crate::interrupt::{EventLinks, InterruptError, Interrupts};
@@ -81,23 +86,21 @@ const SUCCEEDED: u32 = 0;
 pub(super) const FAILED: u32 = u32::MAX;
 const INCOMPLETE: u32 = u32::MAX - 1;
 /// Drivers detect the message ring by this status, with or without the command's data.
-const HAS_MESSAGES: u32 = MESSAGE_SETUP_WORDS as u32;
+const HAS_MESSAGES: u32 = size_of::<SetupMessages>() as u32 / 4;
 
 /// The configuration page that describes the controller, and the kind of address that it has.
 const CONTROLLER_PAGE: u32 = 0x1958;
 const CONTROLLER_ADDRESS: u32 = 0x2120;
-const CONTROLLER_PAGE_BYTES: usize = 480;
-const PAGE_HEADER_BYTES: usize = 16;
 
 /// The length of a supported command's data, in words.
 fn data_words(command: u32) -> Option<usize> {
     match command {
         RESET_ADAPTER | RESET_BUS | COUNT_TARGETS => Some(0),
-        RESET_DEVICE => Some(3),
-        ABORT => Some(4),
-        READ_CONFIG => Some(6),
-        SET_UP_RINGS => Some(SETUP_WORDS),
-        SET_UP_MESSAGES => Some(MESSAGE_SETUP_WORDS),
+        RESET_DEVICE => Some(size_of::<ResetDevice>() / 4),
+        ABORT => Some(size_of::<Abort>() / 4),
+        READ_CONFIG => Some(size_of::<ReadConfig>() / 4),
+        SET_UP_RINGS => Some(size_of::<SetupRings>() / 4),
+        SET_UP_MESSAGES => Some(size_of::<SetupMessages>() / 4),
         _ => None,
     }
 }
@@ -276,7 +279,7 @@ impl Pvscsi {
         };
     }
 
-    /// Starts a command and returns its status so far.
+    /// Starts a command, whose data has the length of its layout, and returns its status so far.
     fn execute(&mut self, command: u32, data: Vec<u32>) -> u32 {
         let shared = Arc::clone(&self.shared);
         let report = move |result: Result<(), RingError>, done| {
@@ -287,25 +290,27 @@ impl Pvscsi {
             self.resets.count();
         }
         match command {
-            SET_UP_RINGS => self.delegate(move |it| report(it.set_up_rings(&data), SUCCEEDED)),
+            SET_UP_RINGS => self.delegate(move |it| report(it.set_up_rings(view(data.as_bytes())), SUCCEEDED)),
             SET_UP_MESSAGES => {
-                self.delegate(move |it| report(it.set_up_messages(&data), HAS_MESSAGES))
+                self.delegate(move |it| report(it.set_up_messages(view(data.as_bytes())), HAS_MESSAGES))
             }
             RESET_ADAPTER => self.reset_adapter(),
             RESET_BUS => self.delegate(|it| status(it.reset_targets(None))),
             RESET_DEVICE => {
-                let target = u8::try_from(data[0]).unwrap_or(u8::MAX);
+                let reset: &ResetDevice = view(data.as_bytes());
+                let target = u8::try_from(reset.target.get()).unwrap_or(u8::MAX);
                 self.delegate(move |it| status(it.reset_targets(Some(target))))
             }
             ABORT => {
                 self.aborts.count();
-                let target = u8::try_from(data[2]).unwrap_or(u8::MAX);
+                let abort: Abort = *view(data.as_bytes());
+                let target = u8::try_from(abort.target.get()).unwrap_or(u8::MAX);
                 self.delegate(move |it| {
-                    it.abort(quad(&data, 0), target);
+                    it.abort(abort.context.get(), target);
                     SUCCEEDED
                 })
             }
-            READ_CONFIG => status(self.write_config_page(&data)),
+            READ_CONFIG => status(self.write_config_page(view(data.as_bytes()))),
             // The BSD drivers scan only 16 targets without this answer.
             COUNT_TARGETS => ScsiAddress::TARGETS.into(),
             _ => FAILED,
@@ -344,22 +349,22 @@ impl Pvscsi {
     }
 
     /// Stores the requested configuration page. Linux scans only 16 targets without it.
-    fn write_config_page(&self, data: &[u32]) -> bool {
-        let mut page = [0; CONTROLLER_PAGE_BYTES];
-        let mut put = |at: usize, bytes: &[u8]| page[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, &data[4].to_le_bytes());
-        let is_known = (data[3], data[4]) == (CONTROLLER_ADDRESS, CONTROLLER_PAGE);
-        let len = if is_known {
-            put(4, &(CONTROLLER_PAGE_BYTES as u16 / 4).to_le_bytes());
-            put(472, &u32::from(ScsiAddress::TARGETS).to_le_bytes());
-            CONTROLLER_PAGE_BYTES
+    fn write_config_page(&self, command: &ReadConfig) -> bool {
+        let mut page = ControllerPage::new_zeroed();
+        page.header.number = command.number;
+        let wanted = (command.address_type.get(), command.number.get());
+        let is_known = wanted == (CONTROLLER_ADDRESS, CONTROLLER_PAGE);
+        let bytes = if is_known {
+            page.header.words.set(size_of::<ControllerPage>() as u16 / 4);
+            page.phys.set(ScsiAddress::TARGETS.into());
+            page.as_bytes()
         } else {
-            put(6, &(HostStatus::InvalidParameter as u16).to_le_bytes());
-            put(8, &CHECK_CONDITION.to_le_bytes());
-            PAGE_HEADER_BYTES
+            page.header.host_status.set(HostStatus::InvalidParameter as u16);
+            page.header.scsi_status.set(CHECK_CONDITION);
+            page.header.as_bytes()
         };
-        let at = GuestAddress(quad(data, 0));
-        self.function.is_bus_master() && self.mem.write_slice(&page[..len], at).is_ok() && is_known
+        let at = GuestAddress(command.buffer.get());
+        self.function.is_bus_master() && self.mem.write_slice(bytes, at).is_ok() && is_known
     }
 
     /// Applies a change of configuration space.

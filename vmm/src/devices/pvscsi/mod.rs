@@ -15,6 +15,7 @@ pub mod device;
 
 mod adapter;
 mod interrupt;
+mod layout;
 mod request;
 mod rings;
 

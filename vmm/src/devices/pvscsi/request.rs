@@ -2,20 +2,17 @@
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
+use zerocopy::{FromZeros, IntoBytes};
 
+use super::layout::{Completion, Descriptor, Element};
 use crate::devices::common::segments::Segments;
-use crate::devices::scsi::request::{self, BufferError, ELEMENTS_MAX, Outcome, Undelivered, field};
+use crate::devices::scsi::request::{self, BufferError, ELEMENTS_MAX, Outcome, Undelivered};
 use crate::memory::GuestMemory;
-
-pub(super) const REQUEST_BYTES: usize = 128;
-pub(super) const COMPLETION_BYTES: usize = 32;
 
 /// Request flags.
 const HAS_LIST: u32 = 1 << 0;
 const TO_GUEST: u32 = 1 << 3;
 const TO_DEVICE: u32 = 1 << 4;
-
-const ELEMENT_BYTES: usize = 16;
 
 /// The SCSI status that comes with sense data (SAM-5 §5.3).
 pub(super) const CHECK_CONDITION: u16 = 2;
@@ -69,26 +66,26 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn parse(bytes: &[u8; REQUEST_BYTES]) -> Self {
+    pub(super) fn parse(descriptor: &Descriptor) -> Self {
         // Linux leaves an earlier command's bytes behind a short one.
-        let mut cdb: [u8; 16] = field(bytes, 40);
-        cdb[usize::from(bytes[56]).min(16)..].fill(0);
+        let mut cdb = descriptor.cdb;
+        cdb[usize::from(descriptor.cdb_len).min(16)..].fill(0);
         Self {
-            context: u64::from_le_bytes(field(bytes, 0)),
-            data_address: u64::from_le_bytes(field(bytes, 8)),
-            data_len: u64::from_le_bytes(field(bytes, 16)),
-            sense_address: u64::from_le_bytes(field(bytes, 24)),
-            sense_len: u32::from_le_bytes(field(bytes, 32)),
-            flags: u32::from_le_bytes(field(bytes, 36)),
+            context: descriptor.context.get(),
+            data_address: descriptor.data_address.get(),
+            data_len: descriptor.data_len.get(),
+            sense_address: descriptor.sense_address.get(),
+            sense_len: descriptor.sense_len.get(),
+            flags: descriptor.flags.get(),
             cdb,
-            lun: u64::from_le_bytes(field(bytes, 57)),
-            bus: bytes[66],
-            target: bytes[67],
+            lun: descriptor.lun.get(),
+            bus: descriptor.bus,
+            target: descriptor.target,
         }
     }
 
     /// Stores the sense data of `outcome`, if it has any, and returns the completion descriptor.
-    pub(super) fn finish(&self, outcome: Outcome, mem: &GuestMemory) -> [u8; COMPLETION_BYTES] {
+    pub(super) fn finish(&self, outcome: Outcome, mem: &GuestMemory) -> Completion {
         let (bytes, sense_len, host, scsi) = match outcome {
             Outcome::Good(bytes) => (bytes, 0, HostStatus::Success, 0),
             Outcome::Host(cause) => (0, 0, cause.into(), 0),
@@ -103,12 +100,12 @@ impl Request {
                 }
             }
         };
-        let mut completion = [0; COMPLETION_BYTES];
-        completion[..8].copy_from_slice(&self.context.to_le_bytes());
-        completion[8..16].copy_from_slice(&bytes.to_le_bytes());
-        completion[16..20].copy_from_slice(&sense_len.to_le_bytes());
-        completion[20..22].copy_from_slice(&(host as u16).to_le_bytes());
-        completion[22..24].copy_from_slice(&scsi.to_le_bytes());
+        let mut completion = Completion::new_zeroed();
+        completion.context.set(self.context);
+        completion.data_len.set(bytes);
+        completion.sense_len.set(sense_len);
+        completion.host_status.set(host as u16);
+        completion.scsi_status.set(scsi);
         completion
     }
 }
@@ -151,16 +148,15 @@ impl request::Request for Request {
             if left == 0 {
                 break;
             }
-            let mut element = [0; ELEMENT_BYTES];
-            mem.read_slice(&mut element, GuestAddress(next))
+            let mut element = Element::new_zeroed();
+            mem.read_slice(element.as_mut_bytes(), GuestAddress(next))
                 .map_err(|_| BufferError::Outside)?;
-            let address = u64::from_le_bytes(field(&element, 0));
-            let len = u32::from_le_bytes(field(&element, 8)).min(left);
+            let (address, len) = (element.address.get(), element.len.get().min(left));
             // The value of the flag that marks a link is unpublished, but a link has no length.
-            let is_link = len == 0 && field(&element, 12) != [0; 4];
+            let is_link = len == 0 && element.flags.get() != 0;
             next = match is_link {
                 true => address,
-                false => next.wrapping_add(ELEMENT_BYTES as u64),
+                false => next.wrapping_add(size_of::<Element>() as u64),
             };
             push(address, len)?;
             left -= len;

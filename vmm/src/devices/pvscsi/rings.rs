@@ -4,32 +4,29 @@
 //! wrap at 2^32. The device keeps its own copies of those that it advances. Every page is checked
 //! when the driver sets up a ring, so later accesses cannot fail.
 
+use std::mem::offset_of;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use zerocopy::little_endian::U64;
+use zerocopy::{FromZeros, IntoBytes};
 
-use super::request::{COMPLETION_BYTES, REQUEST_BYTES, Request};
+use super::layout::{
+    Completion, Descriptor, Indices, PAGES_MAX, RingsState, SetupMessages, SetupRings, StatusChange,
+};
+use super::request::Request;
 use crate::memory::GuestMemory;
 
 const PAGE: usize = 4096;
-const MESSAGE_BYTES: usize = 128;
-/// The most pages of the request or completion ring, and of the message ring.
-const PAGES_MAX: usize = 32;
-const MESSAGE_PAGES_MAX: usize = 16;
 
-/// The lengths of the two setup commands, in 32-bit words.
-pub(super) const SETUP_WORDS: usize = 4 + 4 * PAGES_MAX;
-pub(super) const MESSAGE_SETUP_WORDS: usize = 2 + 2 * MESSAGE_PAGES_MAX;
-
-/// Where the fields of each ring begin in the page of indices.
-const REQUESTS: u64 = 0;
-const COMPLETIONS: u64 = 12;
-const MESSAGES: u64 = 128;
-/// The fields of one ring.
-const PRODUCER: u64 = 0;
-const CONSUMER: u64 = 4;
-const SIZE_LOG2: u64 = 8;
+/// The indices are shared with a running driver, so each is accessed atomically by itself.
+const REQUESTS: usize = offset_of!(RingsState, requests);
+const COMPLETIONS: usize = offset_of!(RingsState, completions);
+const MESSAGES: usize = offset_of!(RingsState, messages);
+const PRODUCER: usize = offset_of!(Indices, producer);
+const CONSUMER: usize = offset_of!(Indices, consumer);
+const SIZE_LOG2: usize = offset_of!(Indices, size_log2);
 
 /// A driver's mistake with the rings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -57,11 +54,6 @@ struct Ring<const ENTRY: usize> {
     next: u32,
 }
 
-/// The 64-bit field that begins at word `at` of a command.
-pub(super) fn quad(words: &[u32], at: usize) -> u64 {
-    u64::from(words[at]) | u64::from(words[at + 1]) << 32
-}
-
 fn is_page(number: u64, mem: &GuestMemory) -> bool {
     let address = number.checked_mul(PAGE as u64);
     address.is_some_and(|at| GuestMemoryBackend::check_range(mem, GuestAddress(at), PAGE))
@@ -69,11 +61,11 @@ fn is_page(number: u64, mem: &GuestMemory) -> bool {
 
 impl<const ENTRY: usize> Ring<ENTRY> {
     /// Uses the largest power of two of `count` pages. The driver reads back the resulting size.
-    fn new(count: u32, words: &[u32], mem: &GuestMemory) -> Result<Self, RingError> {
-        if !(1..=words.len() / 2).contains(&(count as usize)) {
+    fn new(count: u32, pages: &[U64], mem: &GuestMemory) -> Result<Self, RingError> {
+        if !(1..=pages.len()).contains(&(count as usize)) {
             return Err(RingError::Setup);
         }
-        let pages = (0..1 << count.ilog2()).map(|page: usize| quad(words, 2 * page));
+        let pages = pages[..1_usize << count.ilog2()].iter().map(|page| page.get());
         let ring = Self {
             pages: pages.collect(),
             next: 0,
@@ -110,19 +102,17 @@ impl<const ENTRY: usize> Ring<ENTRY> {
 pub(super) struct Rings {
     /// The number of the page of indices.
     indices: u64,
-    requests: Ring<REQUEST_BYTES>,
-    completions: Ring<COMPLETION_BYTES>,
-    messages: Option<Ring<MESSAGE_BYTES>>,
+    requests: Ring<{ size_of::<Descriptor>() }>,
+    completions: Ring<{ size_of::<Completion>() }>,
+    messages: Option<Ring<{ size_of::<StatusChange>() }>>,
 }
 
 impl Rings {
-    /// Carries out the setup command, whose data has [`SETUP_WORDS`] words.
-    pub(super) fn new(words: &[u32], mem: &GuestMemory) -> Result<Self, RingError> {
-        let (requests, completions) = words[4..].split_at(2 * PAGES_MAX);
+    pub(super) fn new(setup: &SetupRings, mem: &GuestMemory) -> Result<Self, RingError> {
         let rings = Self {
-            indices: quad(words, 2),
-            requests: Ring::new(words[0], requests, mem)?,
-            completions: Ring::new(words[1], completions, mem)?,
+            indices: setup.state_page.get(),
+            requests: Ring::new(setup.request_count.get(), &setup.request_pages, mem)?,
+            completions: Ring::new(setup.completion_count.get(), &setup.completion_pages, mem)?,
             messages: None,
         };
         if !is_page(rings.indices, mem) {
@@ -133,13 +123,12 @@ impl Rings {
         Ok(rings)
     }
 
-    /// Sets up the message ring from a command of [`MESSAGE_SETUP_WORDS`] words.
     pub(super) fn add_messages(
         &mut self,
-        words: &[u32],
+        setup: &SetupMessages,
         mem: &GuestMemory,
     ) -> Result<(), RingError> {
-        let ring = Ring::new(words[0], &words[2..], mem)?;
+        let ring = Ring::new(setup.count.get(), &setup.pages, mem)?;
         self.initialize(MESSAGES, ring.size(), mem);
         self.messages = Some(ring);
         Ok(())
@@ -153,20 +142,20 @@ impl Rings {
             && self.messages.iter().all(|ring| ring.is_valid(mem))
     }
 
-    fn initialize(&self, ring: u64, size: u32, mem: &GuestMemory) {
+    fn initialize(&self, ring: usize, size: u32, mem: &GuestMemory) {
         self.store(ring + PRODUCER, 0, mem);
         self.store(ring + CONSUMER, 0, mem);
         self.store(ring + SIZE_LOG2, size.ilog2(), mem);
     }
 
-    fn load(&self, field: u64, mem: &GuestMemory) -> u32 {
-        let at = GuestAddress(self.indices * PAGE as u64 + field);
+    fn load(&self, field: usize, mem: &GuestMemory) -> u32 {
+        let at = GuestAddress(self.indices * PAGE as u64 + field as u64);
         mem.load(at, Ordering::Acquire).map_or(0, u32::from_le)
     }
 
     /// Publishes an index, and with it the entries that were written before.
-    fn store(&self, field: u64, value: u32, mem: &GuestMemory) {
-        let at = GuestAddress(self.indices * PAGE as u64 + field);
+    fn store(&self, field: usize, value: u32, mem: &GuestMemory) {
+        let at = GuestAddress(self.indices * PAGE as u64 + field as u64);
         let _ = mem.store(value.to_le(), at, Ordering::Release);
     }
 
@@ -181,10 +170,10 @@ impl Rings {
 
     /// Reads the next of the [available](Self::available) requests.
     pub(super) fn pop_request(&mut self, mem: &GuestMemory) -> Request {
-        let mut bytes = [0; REQUEST_BYTES];
-        let _ = mem.read_slice(&mut bytes, self.requests.advance());
+        let mut descriptor = Descriptor::new_zeroed();
+        let _ = mem.read_slice(descriptor.as_mut_bytes(), self.requests.advance());
         self.store(REQUESTS + CONSUMER, self.requests.next, mem);
-        Request::parse(&bytes)
+        Request::parse(&descriptor)
     }
 
     /// The number of free entries in the completion ring.
@@ -194,8 +183,8 @@ impl Rings {
     }
 
     /// Adds a completion. Its entry was reserved when the request was read.
-    pub(super) fn push_completion(&mut self, entry: &[u8; COMPLETION_BYTES], mem: &GuestMemory) {
-        let _ = mem.write_slice(entry, self.completions.advance());
+    pub(super) fn push_completion(&mut self, entry: &Completion, mem: &GuestMemory) {
+        let _ = mem.write_slice(entry.as_bytes(), self.completions.advance());
         self.store(COMPLETIONS + PRODUCER, self.completions.next, mem);
     }
 
@@ -215,9 +204,9 @@ impl Rings {
         let Some(ring) = self.messages.as_mut().filter(|it| it.room(consumer) > 0) else {
             return false;
         };
-        let mut entry = [0; MESSAGE_BYTES];
-        (entry[0], entry[8]) = (message as u8, target);
-        let _ = mem.write_slice(&entry, ring.advance());
+        let mut entry = StatusChange::new_zeroed();
+        (entry.kind, entry.target) = ((message as u32).into(), u32::from(target).into());
+        let _ = mem.write_slice(entry.as_bytes(), ring.advance());
         let producer = ring.next;
         self.store(MESSAGES + PRODUCER, producer, mem);
         true

@@ -83,10 +83,3 @@ pub(crate) fn push_range(
     }
     Ok(())
 }
-
-/// The `N` bytes at offset `at` of a descriptor.
-pub(crate) fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let mut field = [0; N];
-    field.copy_from_slice(&bytes[at..at + N]);
-    field
-}

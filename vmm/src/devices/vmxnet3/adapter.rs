@@ -3,6 +3,7 @@
 //! A worker holds the adapter for reading while it handles a batch of frames. A command holds it
 //! for writing, so no worker touches guest memory once the command that stops the device returns.
 
+use std::mem::offset_of;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -10,9 +11,11 @@ use serde::{Deserialize, Serialize};
 use vm_memory::Bytes;
 
 use super::interrupts::InterruptMasks;
+use super::layout::{Config, QueueDescriptor, SharedArea};
 use super::ring::{Fault, Queue, at};
 use super::setup::{self, RECEIVE_QUEUES_MAX, Setup, TRANSMIT_QUEUES_MAX};
 use crate::config::is_default;
+use crate::devices::common::layout::read;
 use crate::memory::GuestMemory;
 use crate::net::Offloads;
 use crate::net::link::Link;
@@ -158,8 +161,10 @@ impl Adapter {
             }
             ACTIVATE if self.active.is_none() => {
                 let [low, high] = self.registers.shared.map(u64::from);
-                let setup = Setup::read(low | high << 32, mem)?;
-                let queues = setup::queues(setup.shared, mem)?;
+                let shared = low | high << 32;
+                let config: Config = read(mem, shared)?;
+                let setup = Setup::new(shared, &config, mem)?;
+                let queues = setup::queues(&config, mem)?;
                 interrupts.set_auto_mask(setup.auto_mask);
                 self.active = Some(Active::new(setup, queues, 0, self.link.is_down()));
             }
@@ -188,20 +193,21 @@ impl Active {
 
     fn execute(&mut self, command: u32, mem: &GuestMemory) -> Result<(), Fault> {
         let shared = self.setup.shared;
+        let config = || read::<Config>(mem, shared);
         match command {
-            UPDATE_MODE => self.setup.filter.read_mode(shared, mem),
-            UPDATE_GROUPS => self.setup.filter.read_groups(shared, mem),
-            UPDATE_VLANS => self.setup.filter.read_vlans(shared, mem),
-            UPDATE_RSS | UPDATE_FEATURES => self.setup.read_features(mem),
+            UPDATE_MODE => self.setup.filter.set_mode(&config()?),
+            UPDATE_GROUPS => self.setup.filter.read_groups(&config()?, mem),
+            UPDATE_VLANS => self.setup.filter.set_vlans(&config()?),
+            UPDATE_RSS | UPDATE_FEATURES => self.setup.read_features(&config()?, mem),
             GET_STATISTICS => {
                 for queue in self.transmit.iter().chain(&self.receive).map(locked) {
-                    let place = at(queue.descriptor, setup::QUEUE_STATISTICS);
+                    let place = at(queue.descriptor, offset_of!(QueueDescriptor, statistics));
                     mem.write_obj(queue.statistics.0, place)?;
                 }
-                Ok(())
             }
-            _ => Ok(()),
+            _ => {}
         }
+        Ok(())
     }
 
     /// The work that the host may leave undone in received frames.
@@ -224,8 +230,9 @@ impl Active {
         mem: &GuestMemory,
     ) {
         queue.error = Some(fault.code());
+        let status = at(queue.descriptor, offset_of!(QueueDescriptor, status));
         // Fails only if the driver has unplugged the memory, and then it cannot read the status.
-        let _ = mem.write_obj([1, fault.code()], at(queue.descriptor, setup::QUEUE_STATUS));
+        let _ = mem.write_obj([1, fault.code()], status);
         self.update_events(event, 0, mem);
         interrupts.raise(self.setup.event_interrupt);
     }
@@ -248,7 +255,7 @@ impl Active {
         let mut events = locked(&self.events);
         *events = *events & !cleared | raised;
         // As for a queue's status.
-        let _ = mem.write_obj(*events, at(self.setup.shared, setup::EVENTS));
+        let _ = mem.write_obj(*events, at(self.setup.shared, offset_of!(SharedArea, events)));
     }
 
     pub(super) fn events(&self) -> u32 {

@@ -1,18 +1,15 @@
 //! Decides whether a received frame is for the guest, and for which of its queues.
 
+use std::mem::offset_of;
+
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress};
 
-use super::ring::{Fault, at};
+use super::layout::{Config, RssConfig, SharedArea, VLAN_TABLE_LEN};
+use super::ring::at;
+use crate::devices::common::layout::read;
 use crate::memory::GuestMemory;
 use crate::net::frame::{BROADCAST, Packet, TCP};
-
-/// Offsets in the shared area.
-const MODE: u64 = 120;
-const GROUPS_LEN: u64 = 124;
-const GROUPS_ADDRESS: u64 = 128;
-const VLANS: u64 = 136;
-const RSS_ADDRESS: u64 = 656;
 
 /// Receive modes.
 const UNICAST: u32 = 1;
@@ -23,11 +20,8 @@ const PROMISCUOUS: u32 = 0x10;
 
 /// A longer list lets all multicast frames pass, which bounds the work per frame.
 const GROUPS_MAX: usize = 256;
-const VLAN_TABLE_LEN: usize = 4096 / 8;
 
 const TOEPLITZ: u16 = 1;
-const KEY_MAX: usize = 40;
-const TABLE_MAX: usize = 128;
 
 /// The receive filters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,24 +36,21 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub(super) fn read_mode(&mut self, shared: u64, mem: &GuestMemory) -> Result<(), Fault> {
-        self.mode = mem.read_obj(at(shared, MODE))?;
-        Ok(())
+    pub(super) fn set_mode(&mut self, config: &Config) {
+        self.mode = config.receive_mode;
     }
 
-    pub(super) fn read_vlans(&mut self, shared: u64, mem: &GuestMemory) -> Result<(), Fault> {
-        self.vlans.resize(VLAN_TABLE_LEN, 0);
-        Ok(mem.read_slice(&mut self.vlans, at(shared, VLANS))?)
+    pub(super) fn set_vlans(&mut self, config: &Config) {
+        self.vlans = config.vlans.to_vec();
     }
 
-    pub(super) fn read_groups(&mut self, shared: u64, mem: &GuestMemory) -> Result<(), Fault> {
-        let count = usize::from(mem.read_obj::<u16>(at(shared, GROUPS_LEN))?) / 6;
-        let list = GuestAddress(mem.read_obj(at(shared, GROUPS_ADDRESS))?);
+    pub(super) fn read_groups(&mut self, config: &Config, mem: &GuestMemory) {
+        let count = usize::from(config.groups_len) / 6;
+        let list = GuestAddress(config.groups_address);
         let mut groups = vec![[0; 6]; count.min(GROUPS_MAX)];
         // Linux frees the list after the command, and leaves its address for the next activation.
         let is_read = count == 0 || mem.read_slice(groups.as_flattened_mut(), list).is_ok();
         self.groups = (is_read && count <= GROUPS_MAX).then_some(groups);
-        Ok(())
     }
 
     /// Whether a NIC with address `mac` receives a frame for `destination` with this VLAN tag.
@@ -105,18 +96,12 @@ pub(super) struct Flow {
 impl Rss {
     /// None unless the configuration is complete: a driver may enable RSS before it has a key.
     pub(super) fn read(shared: u64, mem: &GuestMemory) -> Option<Self> {
-        let address = mem.read_obj(at(shared, RSS_ADDRESS)).ok()?;
-        let [kinds, function, key, table]: [u16; 4] = mem.read_obj(at(address, 0)).ok()?;
-        let (key, table) = (usize::from(key), usize::from(table));
-        if function != TOEPLITZ || key > KEY_MAX || table > TABLE_MAX {
-            return None;
-        }
-        let mut bytes = [0; KEY_MAX + TABLE_MAX];
-        mem.read_slice(&mut bytes, at(address, 8)).ok()?;
-        Some(Self {
-            kinds,
-            key: bytes[..key].to_vec(),
-            table: bytes[KEY_MAX..][..table].to_vec(),
+        let place = at(shared, offset_of!(SharedArea, rss_address));
+        let config: RssConfig = read(mem, mem.read_obj(place).ok()?).ok()?;
+        (config.function == TOEPLITZ).then_some(Self {
+            kinds: config.kinds,
+            key: config.key.get(..usize::from(config.key_len))?.to_vec(),
+            table: config.table.get(..usize::from(config.table_len))?.to_vec(),
         })
     }
 

@@ -15,13 +15,14 @@
 //! Frames are sent from guest memory; only their headers are copied. Received frames are copied
 //! once, because their headers decide where they go. The link has 10 Gbit/s.
 //!
-//! VMware publishes no specification. The layouts are those of Linux's `vmxnet3_defs.h`.
+//! VMware publishes no specification. `layout` follows the headers of Linux's driver.
 
 pub mod device;
 
 mod adapter;
 mod filter;
 mod interrupts;
+mod layout;
 mod receive;
 mod ring;
 mod setup;

@@ -5,7 +5,8 @@ use std::ops::Range;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 
 use super::filter::Flow;
-use super::ring::{Descriptor, Fault, Queue};
+use super::layout::{Completion, Descriptor};
+use super::ring::{Fault, Queue};
 use super::setup::{self, Setup};
 use crate::memory::GuestMemory;
 use crate::net::frame::{self, ETHER_TYPE, FRAME_MIN, Header, Packet, TAG_LEN, TAG_TYPE, TCP, UDP};
@@ -180,12 +181,12 @@ impl Receiver {
             let first = FIRST * u32::from(position == 0);
             let last = LAST * u32::from(position + 1 == self.buffers.len());
             let source = (ring_ids[buffer.ring] as u32) << 16 | u32::from(buffer.index);
-            let completion = [
-                source | first | last | properties,
-                frame.flow.hash,
-                buffer.length as u32 | tag,
-                RECEIVED | frame.verified.unwrap_or(0),
-            ];
+            let completion = Completion {
+                source: source | first | last | properties,
+                hash: frame.flow.hash,
+                length_and_tag: buffer.length as u32 | tag,
+                flags: RECEIVED | frame.verified.unwrap_or(0),
+            };
             queue.completions.complete(completion, mem)?;
         }
         Ok(())

@@ -3,15 +3,18 @@
 //! A descriptor belongs to its reader when its generation bit equals the ring's generation, which
 //! flips on every wrap. The device therefore needs no producer index.
 
+use std::mem::offset_of;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
+use zerocopy::transmute;
 
+use super::layout::{Completion, Descriptor};
 use crate::memory::GuestMemory;
 use crate::net::frame::BROADCAST;
 
-const DESCRIPTOR_LEN: u64 = 16;
+const DESCRIPTOR_LEN: usize = size_of::<Descriptor>();
 /// The generation bit of a completion, in its last word.
 const COMPLETION_GENERATION: u32 = 1 << 31;
 
@@ -52,8 +55,8 @@ impl From<vm_memory::VolatileMemoryError> for Fault {
 }
 
 /// The guest address `offset` bytes after `base`.
-pub(super) fn at(base: u64, offset: u64) -> GuestAddress {
-    GuestAddress(base.wrapping_add(offset))
+pub(super) fn at(base: u64, offset: usize) -> GuestAddress {
+    GuestAddress(base.wrapping_add(offset as u64))
 }
 
 /// A ring and the device's position in it. Any values are safe to use, so a restored ring needs no
@@ -65,13 +68,6 @@ pub(super) struct Ring {
     pub(super) size: u16,
     pub(super) next: u16,
     generation: bool,
-}
-
-/// A command descriptor: a buffer's address and two words.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Descriptor {
-    pub(super) address: u64,
-    pub(super) words: [u32; 2],
 }
 
 impl Ring {
@@ -88,7 +84,7 @@ impl Ring {
 
     /// Zeroes a completion ring, so that a driver does not see the completions of an earlier run.
     pub(super) fn clear(&self, mem: &GuestMemory) -> Result<(), Fault> {
-        for index in 0..u64::from(self.size) {
+        for index in 0..usize::from(self.size) {
             mem.write_obj([0u64; 2], at(self.base, DESCRIPTOR_LEN * index))?;
         }
         Ok(())
@@ -104,14 +100,15 @@ impl Ring {
         if self.size == 0 {
             return Ok(None);
         }
-        let place = mem.get_slice(self.position(), DESCRIPTOR_LEN as usize)?;
-        let first: u32 = place.load(8, Ordering::Acquire)?;
+        let place = mem.get_slice(self.position(), DESCRIPTOR_LEN)?;
+        let first: u32 = place.load(offset_of!(Descriptor, words), Ordering::Acquire)?;
         if (first & generation != 0) != self.generation {
             return Ok(None);
         }
-        let [address, words]: [u64; 2] = place.read_obj(0)?;
-        let words = [first, (words >> 32) as u32];
-        Ok(Some(Descriptor { address, words }))
+        let bytes: [u64; 2] = place.read_obj(0)?;
+        let mut descriptor: Descriptor = transmute!(bytes);
+        descriptor.words[0] = first;
+        Ok(Some(descriptor))
     }
 
     pub(super) fn advance(&mut self) {
@@ -122,18 +119,18 @@ impl Ring {
     }
 
     /// Appends a completion. The word with the generation bit becomes visible last.
-    pub(super) fn complete(&mut self, words: [u32; 4], mem: &GuestMemory) -> Result<(), Fault> {
-        let [body @ .., last] = words;
+    pub(super) fn complete(&mut self, entry: Completion, mem: &GuestMemory) -> Result<(), Fault> {
+        let [body @ .., last]: [u32; 4] = transmute!(entry);
         let last = last | (COMPLETION_GENERATION * u32::from(self.generation));
-        let place = mem.get_slice(self.position(), DESCRIPTOR_LEN as usize)?;
+        let place = mem.get_slice(self.position(), DESCRIPTOR_LEN)?;
         place.write_obj(body, 0)?;
-        place.store(last, 12, Ordering::Release)?;
+        place.store(last, offset_of!(Completion, flags), Ordering::Release)?;
         self.advance();
         Ok(())
     }
 
     fn position(&self) -> GuestAddress {
-        at(self.base, DESCRIPTOR_LEN * u64::from(self.next))
+        at(self.base, DESCRIPTOR_LEN * usize::from(self.next))
     }
 }
 

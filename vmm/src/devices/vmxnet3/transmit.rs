@@ -9,7 +9,8 @@ use std::io;
 
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 
-use super::ring::{Descriptor, Fault, Ring};
+use super::layout::Descriptor;
+use super::ring::{Fault, Ring};
 use crate::disk::IoVec;
 use crate::memory::GuestMemory;
 use crate::net::frame::{self, ETHER_TYPE, Header, Packet, TAG_LEN, TAG_TYPE, TCP};

@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use vmm_sys_util::eventfd::EventFd;
+use zerocopy::FromZeros;
 
 use super::adapter::{Active, Adapter, RECEIVE_ERROR, TRANSMIT_ERROR, locked};
 use super::interrupts::InterruptMasks;
+use super::layout::Completion;
 use super::receive::{Frame, Receiver, Undelivered};
 use super::ring::{Fault, Queue, Statistics};
 use super::transmit::Transmitter;
@@ -252,7 +254,8 @@ impl Worker {
                 }
             }
             queue.rings[0] = frame.ring;
-            let completion = [frame.last.into(), 0, 0, 0];
+            let mut completion = Completion::new_zeroed();
+            completion.source = frame.last.into();
             queue.completions.complete(completion, mem)?;
             completed += 1;
         }

@@ -11,6 +11,7 @@ use super::{DiskWorker, Progress, RETRY, UNCORRECTABLE};
 use crate::devices::ahci::ata::{DiskSettings, Sectors};
 use crate::devices::ahci::command::Command;
 use crate::devices::ahci::hba::Job;
+use crate::devices::ahci::layout::HostFis;
 use crate::devices::ahci::ncq::{self, DEPTH, Failure, READ_QUEUED};
 use crate::devices::ahci::worker::{ABORTED, Stopped};
 use crate::dirty;
@@ -91,7 +92,7 @@ impl DiskWorker {
             Err(error) => return self.refuse_queued(job, fis, error),
         };
         let (memory, (offset, len)) = (Arc::clone(&self.shared.memory), self.extent(sectors));
-        let (op, error) = match fis[2] {
+        let (op, error) = match fis.command {
             READ_QUEUED => (DiskOp::Read { offset }, UNCORRECTABLE),
             _ => (DiskOp::Write { offset }, ABORTED),
         };
@@ -132,7 +133,7 @@ impl DiskWorker {
         is_durable: bool,
     ) -> Result<Progress, Stopped> {
         let mut buffers = command.scatter(Arc::clone(&self.shared.memory));
-        let succeeded = match command.fis[2] {
+        let succeeded = match command.fis.command {
             READ_QUEUED => self.read(job, sectors, &mut buffers)?,
             _ => self.write(job, sectors, &mut buffers)? && (!is_durable || self.flush()),
         };
@@ -141,7 +142,7 @@ impl DiskWorker {
         Ok(Progress::Queued)
     }
 
-    fn refuse_queued(&mut self, job: &Job, fis: &[u8; 64], error: u8) -> Result<Progress, Stopped> {
+    fn refuse_queued(&mut self, job: &Job, fis: &HostFis, error: u8) -> Result<Progress, Stopped> {
         self.accept(job)?;
         self.count_refusal(fis, error);
         self.queue.failure = Some(Failure::of(fis, error));
