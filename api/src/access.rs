@@ -102,7 +102,7 @@ actions! {
     BackupFiles "backup_files": Project, OPERATOR;
     /// Assign floating IPs to NICs.
     FloatingIpAssign "floating_ip_assign": Project, OPERATOR;
-    /// Delete data for good: empty the trash, purge objects, delete undo points and recovery points, and shorten their retention.
+    /// Delete data permanently: empty the trash, purge objects, delete undo points and recovery points, and shorten their retention.
     Destroy "destroy": Project, ADMIN;
     /// Manage overlay networks, security groups, routers and floating IPs.
     NetworkManage "network_manage": Project, ADMIN;

@@ -410,6 +410,9 @@ pub struct VmImportPreview {
     pub disk_sizes: Vec<Mib>,
     /// Settings that would be dropped or changed.
     pub warnings: Vec<String>,
+    /// The entries of `warnings` that a value for a property would resolve, by the property's key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub property_warnings: BTreeMap<String, String>,
 }
 
 impl VmImport {

@@ -31,14 +31,18 @@ pub const GUARDED: &[&str] = &[
     "volume_move",
 ];
 
-/// The further operations that a dry run supports. Their handlers do nothing before their command.
+/// The further operations that a dry run supports. Their handlers change nothing before their command.
 const EXPLICIT: &[&str] = &[
     "backup_schedule_delete",
+    "host_remove",
     "image_delete",
+    "pool_delete",
+    "project_delete",
     "template_delete",
     "trash_empty",
     "trash_restore",
     "vm_backup_delete",
+    "vm_create",
     "vm_delete",
     "vm_kill",
     "vm_move",
@@ -124,7 +128,7 @@ pub struct Effect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EffectKind {
-    /// Data is moved to the trash, deleted for good or overwritten.
+    /// Data is moved to the trash, deleted permanently or overwritten.
     Deletes,
     /// A guest is stopped or restarted.
     Stops,

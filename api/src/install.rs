@@ -96,6 +96,9 @@ pub struct InstallStatus {
     pub version: String,
     /// The disks of this machine.
     pub disks: Vec<DiskInfo>,
+    /// The names of the disks that belong to a firmware RAID, which the installer refuses.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub firmware_raid_disks: Vec<String>,
     /// Installer state.
     pub phase: InstallPhase,
     /// Whether the machine booted in 64-bit UEFI mode, which the installed system needs.

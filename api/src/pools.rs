@@ -210,11 +210,6 @@ impl PoolKind {
         self.properties().unsupported
     }
 
-    /// Whether volumes are block devices rather than files. Use [`Self::properties`] in new code.
-    pub fn is_block(&self) -> bool {
-        self.properties().medium == Medium::BlockDevices
-    }
-
     /// The pool that the settings name for [`VmStateHome::OtherPool`].
     pub fn state_pool(&self) -> Option<&Ref> {
         match self {
@@ -397,6 +392,9 @@ pub struct Pool {
     pub evacuation: Option<PoolEvacuation>,
     /// Current problem, if any.
     pub condition: Option<Condition>,
+    /// With the condition `pool_taken`: the ID of the pool to which the NFS export belongs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_id: Option<PoolId>,
     /// Creation time.
     pub created_at: Millis,
     /// Cluster revision of the last change to this object.

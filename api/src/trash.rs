@@ -70,12 +70,15 @@ pub struct TrashRestored {
     pub kind: ObjectKind,
     /// The object's name.
     pub name: Name,
+    /// The deleted objects that returned with it, such as its volumes and images.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also_restored: Vec<String>,
     /// What differs from the time of the deletion, such as an address that another VM has taken.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// Request to delete entries of the trash for good.
+/// Request to delete entries of the trash permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TrashEmpty {

@@ -90,12 +90,12 @@ impl fmt::Display for Report<'_> {
         ) = failure
         {
             write!(f, "\n  hint: {}", error.hint)?;
-            // Requests are built from this version's types.
-            if error.message.contains("unknown field `") {
+            // An older server cannot parse the fields and values that this version has added.
+            if error.code == api::ErrorCode::BadRequest {
                 write!(
                     f,
-                    "\n  hint: the server's version does not support this setting; update it with \
-                     `lqx cluster update`"
+                    "\n  hint: if the server is older than lqx, it may not support this request; \
+                     update it with `lqx cluster update`"
                 )?;
             }
             if let Some(id) = &error.request_id {

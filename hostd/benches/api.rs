@@ -20,21 +20,23 @@ use api::client::Client;
 use api::hosts::{HostUpdate, Inventory};
 use api::ids::{HostId, VmId};
 use api::images::{ImageCreate, ImageFormat, ImageKind};
-use api::system::{LogLine, Mode, NetworkSettings, PowerAction, System};
+use api::system::{LogLine, NetworkSettings, PowerAction, System};
 use api::units::{Mib, Millis};
 use api::users::{Secret, SessionCreate, SetupRequest};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hostd::auth::{Auth, AuthConfig, HashCost};
-use hostd::cluster::{Cluster, ClusterConfig, Founding};
-use hostd::fake;
-use hostd::host::SystemApi;
-use hostd::http::{Context, HostNames, Limits, ServerConfig, TlsIdentity, serve};
+use hostd::cluster::Cluster;
+use hostd::config::HostConfig;
+use hostd::daemon::{Backends, DaemonConfig, Node};
+use hostd::fake::{FakeLauncher, FakeLinks, FakeMounts, OpenConverter};
+use hostd::host::performance::Performance;
+use hostd::host::{Roots, SystemApi};
+use hostd::http::{Context, DaemonMode, Limits, ServerConfig, Services, TlsIdentity, serve};
 use hostd::install::fetch::hex;
-use hostd::metrics::Metrics;
-use hostd::peers::Peers;
+use hostd::network::address::{Ipv4Net, ManagementState};
+use hostd::outbound::download::Loopback;
 use hostd::reconcile::{HostBackends, Reconcilers};
-use hostd::storage::images::FileImages;
 use hostd::vms::VmProcesses;
 use hostd_state::{Command, Meta};
 use hostd_sys::Upload;
@@ -191,23 +193,41 @@ struct Host {
 impl Host {
     async fn start(dir: &Path) -> Result<Self> {
         let host = HostId::mint();
-        let names = HostNames {
-            name: Some("bench".parse()?),
-            addresses: vec![Ipv4Addr::LOCALHOST.into()],
-        };
-        let tls = TlsIdentity::open(&dir.join("tls"), &names)?;
-        let cluster = Cluster::start(ClusterConfig {
-            dir: dir.join("raft"),
+        let settings = HostConfig {
+            install: uuid::Uuid::nil(),
             host,
-            founding: Founding::Alone,
-            peers: Peers::ephemeral(host)?,
+            name: "bench".parse()?,
+            network: NetworkSettings::default(),
+            join: None,
+        };
+        settings.write(dir)?;
+        let address = ManagementState {
+            address: Some(Ipv4Net {
+                address: Ipv4Addr::LOCALHOST,
+                prefix: 8,
+            }),
+            ..ManagementState::default()
+        };
+        let shutdown = CancellationToken::new();
+        let config = DaemonConfig {
+            state: dir.to_owned(),
+            data: dir.join("data"),
+            roots: Roots::below(dir),
+            version: "0".to_owned(),
+            inventory: Inventory::default(),
+            probe_cpu: |_| Err(std::io::ErrorKind::Unsupported.into()),
+            boot_id: String::new(),
+            address: tokio::sync::watch::channel(address).1,
+            peer_port: 0,
+            loopback_downloads: Loopback::Refused,
+            upload_idle_max: Duration::MAX,
             heartbeat: Duration::from_millis(250),
-            election_min: Duration::from_secs(1),
-            election_max: Duration::from_secs(2),
-            level: hostd_state::apply::level::LEVEL,
-            lease: Duration::from_secs(10),
-        })
-        .await?;
+            election: Duration::from_secs(1),
+            shutdown: shutdown.clone(),
+        };
+        let performance = Performance::open(dir, config.roots.clone())?;
+        let (node, _) = Node::start(&config).await?;
+        let (cluster, tls) = (node.cluster.clone(), node.tls.clone());
         let register = Command::HostRegister {
             host,
             name: "bench".parse()?,
@@ -222,33 +242,31 @@ impl Host {
         };
         let meta = Meta::host(Millis::now());
         cluster.propose(meta, register).await?;
-        let images = FileImages::open_store(&dir.join("data"))?;
-        let fake = fake::backends();
-        let hands = HostBackends::new(fake.launcher, fake.volumes, images.clone(), fake.links);
-        let reconcilers = Reconcilers::spawn(&cluster, host, hands);
+        let backends = Backends {
+            launcher: FakeLauncher::default(),
+            processes: Arc::new(Nothing),
+            links: FakeLinks::default(),
+            converter: Arc::new(OpenConverter),
+            mounts: Arc::new(FakeMounts::new(dir.join("exports"))),
+            system: Arc::new(Nothing),
+        };
+        let services = Services::open(&config, &backends, &node, performance)?;
+        let (volumes, images) = (services.volumes.clone(), services.images.clone());
+        let backends = HostBackends::new(backends.launcher, volumes, images, backends.links);
+        let reconcilers = Reconcilers::spawn(&cluster, host, backends);
         let auth = AuthConfig {
             hash_cost: HashCost::CHEAPEST,
             ..AuthConfig::default()
         };
         let context = Arc::new(Context {
-            mode: Mode::Run,
+            mode: DaemonMode::Installed(Arc::new(services)),
             version: "0".to_owned(),
-            host: Some(host),
-            cluster: Some(cluster.clone()),
             auth: Auth::open(auth)?,
             system: Arc::new(Nothing),
-            services: Default::default(),
-            installer: None,
-            vms: Arc::new(Nothing),
-            images: Arc::new(images),
-            others: None,
-            joining: None,
-            tls: Some(tls.clone()),
-            metrics: Metrics::default(),
+            metrics: node.metrics,
         });
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let shutdown = CancellationToken::new();
         let config = ServerConfig {
             tls_listener: Some(listener),
             tls: Some(tls.clone()),

@@ -16,9 +16,9 @@ mod power;
 mod power_failure;
 mod registration;
 mod serve;
+mod services;
 mod shutdown;
 mod start;
-mod subsystems;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -38,6 +38,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
 pub use self::config::{Backends, DaemonConfig, Listeners};
+pub use self::node::{HostIdentity, Node};
 pub use self::serve::Daemon;
 use crate::console::{keeper, uarts};
 use crate::host::Roots;

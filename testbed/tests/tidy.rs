@@ -12,6 +12,8 @@ mod layers;
 mod paths;
 #[path = "tidy/storage.rs"]
 mod storage;
+#[path = "tidy/wording.rs"]
+mod wording;
 
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 /// Past this a file usually holds a second idea.

@@ -180,15 +180,6 @@ impl Client {
         self.call(&table::vm_reboot, &[&vm], &query, &()).await
     }
 
-    /// Deletes a VM together with its snapshots and its writable volumes.
-    pub async fn vm_delete_with_volumes(
-        &self,
-        vm: impl Display + Sync,
-    ) -> Result<table::Removal, ClientError> {
-        let query = optional("volumes", Some(1));
-        self.call(&table::vm_delete, &[&vm], &query, &()).await
-    }
-
     /// Deletes a program's own temporary object through an endpoint that takes `purge`:
     /// permanently if the caller may do so, and otherwise to the trash.
     pub async fn discard<R: table::ReplyBody>(

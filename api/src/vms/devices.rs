@@ -233,11 +233,6 @@ impl Disk {
     pub fn controller(&self) -> Option<ScsiController> {
         Some(ScsiController::new(self.bus, self.address()?.controller))
     }
-
-    /// The disk's address, if it is on the PVSCSI bus.
-    pub fn pvscsi_address(&self) -> Option<ScsiAddress> {
-        self.scsi_address.filter(|_| self.bus == DiskBus::Pvscsi)
-    }
 }
 
 /// A CD-ROM drive attached to a VM.

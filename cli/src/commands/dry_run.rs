@@ -76,6 +76,21 @@ pub(crate) async fn after_preview(client: &Client, request: PlannedRequest) -> R
     check_consent(client, &cost)
 }
 
+/// For a command without `--yes`: notes what it would delete besides its object, and asks on a
+/// terminal. The real request reports a refusal.
+pub(crate) async fn confirm_losses(
+    client: &Client,
+    request: PlannedRequest,
+) -> Result<(), Failure> {
+    let mut effects = cost_if_known(client, &[request]).await?.effects;
+    effects.retain(|it| it.kind == EffectKind::Deletes);
+    if effects.is_empty() {
+        return Ok(());
+    }
+    effects.iter().for_each(|it| note(&it.message));
+    crate::terminal::confirm_on_terminal("Continue?")
+}
+
 async fn show(client: &Client, requests: &[PlannedRequest], output: Output) -> Result<(), Failure> {
     let cost = cost(client, requests).await?;
     if let ([_], [refusal]) = (requests, &cost.refusals[..]) {

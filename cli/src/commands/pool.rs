@@ -1,18 +1,18 @@
 //! `lqx pool`.
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::ids::PoolId;
 use api::names::{Name, Ref};
-use api::pools::{LockRevocationSet, LunImport, Pool, PoolCreate, PoolKind, PoolUpdate, SharedLun};
+use api::pools::{LockRevocationSet, LunImport, PoolCreate, PoolUpdate};
 use api::stored_vms::PoolAttach;
 use clap::Subcommand;
 
 use crate::args::Wait;
 use crate::failure::Failure;
-use crate::names::{Kind, Names};
-use crate::output::{Details, Output, cause, note, time, word};
+use crate::limits;
+use crate::output::{Output, note};
 use crate::waiting::{created, deleted};
-use crate::{limits, size};
 
 mod disk_changes;
 mod disk_names;
@@ -24,6 +24,7 @@ mod replicated;
 pub(super) mod replication;
 mod set;
 mod shared_lun;
+mod show;
 mod storage;
 mod stored_vms;
 mod survey;
@@ -155,118 +156,8 @@ pub(super) enum Command {
 
 pub(super) async fn run(client: &Client, command: Command, output: Output) -> Result<(), Failure> {
     match command {
-        Command::List => {
-            let pools = client.pool_list().await?.items;
-            let headers = ["name", "state", "location", "volumes", "message"];
-            output.list(&pools, &headers, |pool| {
-                vec![
-                    pool.name.to_string(),
-                    replication::state(pool),
-                    location(pool),
-                    pool.volumes.to_string(),
-                    match (&pool.condition, &pool.replication) {
-                        (None, Some(status)) => replication::summary(status),
-                        (condition, _) => cause(condition),
-                    },
-                ]
-            })
-        }
-        Command::Show { pool } => {
-            let pool = client.pool_get(&pool).await?;
-            let mut details = Details::of(&pool.name, pool.id);
-            details
-                .add("State", replication::phase(&pool))
-                .add("Location", location(&pool));
-            if let PoolKind::CephRbd(ceph) = &pool.kind {
-                details
-                    .each("Data pool", &ceph.data_pool)
-                    .each("Namespace", &ceph.namespace)
-                    .add(
-                        "Encrypted traffic",
-                        if ceph.encrypt == Some(true) {
-                            "yes"
-                        } else {
-                            "no"
-                        },
-                    );
-            }
-            if let PoolKind::Iscsi(iscsi)
-            | PoolKind::SharedLun(SharedLun {
-                iscsi: Some(iscsi), ..
-            }) = &pool.kind
-            {
-                details
-                    .joined("Further portals", iscsi.portals.iter().flatten())
-                    .each("Mutual CHAP user", &iscsi.mutual_user);
-            }
-            if let Some(it) = &pool.lock_revocation {
-                details
-                    .add("Lock revocation", if it.enabled { "on" } else { "off" })
-                    .each("Revocation problem", &it.problem);
-            }
-            let vm_state = match pool.separate_vm_states {
-                0 => None,
-                1 => Some("1 VM whose first disk is elsewhere".to_owned()),
-                count => Some(format!("{count} VMs whose first disks are elsewhere")),
-            };
-            details
-                .add("Volumes", pool.volumes)
-                .each(
-                    "Trash",
-                    (pool.trash_bytes > 0).then(|| size::bytes(pool.trash_bytes)),
-                )
-                .each("Encryption", pool.encryption_required.then_some("required"))
-                .each("VM state", vm_state)
-                .each("Evacuation", pool.evacuation.iter().map(|it| &it.activity))
-                .joined("Limits", limits::show("", &pool.limits))
-                .add("Created", time(pool.created_at))
-                .joined("Unsupported", pool.unsupported.iter().map(word));
-            let mut capacities = client.capacity_list().await?.items.into_iter();
-            if let Some(storage) = capacities.find(|it| it.pool == Some(pool.id)) {
-                super::space::describe(&mut details, &storage);
-            } else if let Some(status) = pool.status.as_ref().filter(|_| pool.replication.is_some())
-            {
-                details
-                    .add("Capacity", size::bytes(status.total_bytes))
-                    .add("Used", size::bytes(status.used_bytes));
-            }
-            if let Some(status) = &pool.status {
-                details
-                    .joined(
-                        "Metadata used",
-                        status.metadata_percent.map(|it| format!("{it} %")),
-                    )
-                    .joined(
-                        "Free on the array",
-                        status.array_free_bytes.map(size::bytes),
-                    )
-                    .joined("Warning", &status.warning);
-                if pool.datastore.is_none() {
-                    details.each("LUN", status.luns.iter().map(describe));
-                }
-            }
-            let mut hosts = Vec::from_iter(pool.paths.iter().map(|it| (Kind::Host, it.host.0)));
-            if let Some(datastore) = &pool.datastore {
-                hosts.extend(datastore.hosts.iter().map(|it| (Kind::Host, it.host.0)));
-            }
-            hosts.extend(pool.unreachable_hosts.iter().map(|it| (Kind::Host, it.0)));
-            let names = Names::lookup(client, output, hosts).await?;
-            shared_lun::describe(&mut details, &pool, &names);
-            for report in &pool.paths {
-                let host = names.of(report.host.0);
-                for path in &report.paths {
-                    let cause = path.cause.as_ref().map(|it| format!(" ({it})"));
-                    let (state, cause) = (word(&path.state), cause.unwrap_or_default());
-                    details.add("Path", format!("{host} to {}: {state}{cause}", path.portal));
-                }
-            }
-            if pool.kind.host().is_none() {
-                let hosts = pool.unreachable_hosts.iter().map(|it| names.of(it.0));
-                details.each("Path", hosts.map(|it| format!("{it}: host unreachable")));
-            }
-            details.conditions(&pool.condition);
-            output.object(&pool, replication::show(&pool, details))
-        }
+        Command::List => show::list(client, output).await,
+        Command::Show { pool } => show::show(client, pool, output).await,
         Command::Disks { host: Some(host) } => host_disks::of_host(client, &host, output).await,
         Command::Disks { host: None } => host_disks::of_cluster(client, output).await,
         Command::DiskChange(command) => disk_changes::run(client, command, output).await,
@@ -283,16 +174,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             wait,
         } => {
             let what = format!("volume {name}");
-            let accepted = client
-                .pool_lun_import(
-                    &pool,
-                    &LunImport {
-                        lun,
-                        name,
-                        key_label,
-                    },
-                )
-                .await?;
+            let request = LunImport {
+                lun,
+                name,
+                key_label,
+            };
+            let accepted = client.pool_lun_import(&pool, &request).await?;
             output.object(
                 &accepted.object,
                 created(client, accepted.task, &wait, &what).await?,
@@ -348,64 +235,39 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&pool, text)
         }
         Command::Evacuate(options) => evacuate::run(client, options, output).await,
-        Command::Delete { pool, force, wait } => {
-            // The deletion itself reports a pool that cannot be found.
-            let found = client.pool_get(&pool).await.ok();
-            if let Some(found) = found.as_ref().filter(|it| it.volumes == 0) {
-                survey::confirm_abandoning(client, found).await?;
-                let trash = api::units::Mib(found.trash_bytes.div_ceil(1 << 20));
-                super::trash::confirm_loss(&format!("pool {pool}"), trash)?;
-            }
-            let (status, datastore) =
-                found.map_or((None, None), |it| (it.replication, it.datastore));
-            let removal = match force {
-                true => client.pool_delete_force(&pool).await?,
-                false => client.pool_delete(&pool).await?,
-            };
-            let what = format!("pool {pool}");
-            if force && datastore.is_some() {
-                note(&format!("{what}: its volumes stay on the LUNs"));
-            }
-            if let Some(status) = status.filter(|_| !force) {
-                note(&format!(
-                    "{what}: erasing its {}",
-                    replication::extent(&status)
-                ));
-            }
-            output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
-        }
+        Command::Delete { pool, force, wait } => delete(client, pool, force, wait, output).await,
     }
 }
 
-fn location(pool: &Pool) -> String {
-    match &pool.kind {
-        PoolKind::Nfs { server, export } => format!("{server}:{export}"),
-        PoolKind::LvmThin(lvm) if lvm.mirrored => format!("lvm mirror {}", lvm.disks.join(",")),
-        PoolKind::LvmThin(lvm) => format!("lvm {}", lvm.disks.join(",")),
-        PoolKind::CephRbd(ceph) => format!("ceph {}/{}", ceph.monitors.join(","), ceph.pool),
-        PoolKind::Iscsi(iscsi) => format!("iscsi {}/{}", iscsi.portal, iscsi.target),
-        PoolKind::SharedLun(settings) => shared_lun::location(settings),
-        PoolKind::Replicated(_) => match &pool.replication {
-            Some(status) => format!("replicated, {}", replication::extent(status)),
-            None => "replicated".to_owned(),
-        },
+async fn delete(
+    client: &Client,
+    pool: Ref,
+    force: bool,
+    wait: Wait,
+    output: Output,
+) -> Result<(), Failure> {
+    // The deletion itself reports a pool that cannot be found.
+    let found = client.pool_get(&pool).await.ok();
+    if let Some(found) = found.as_ref().filter(|it| it.volumes == 0) {
+        survey::confirm_abandoning(client, found).await?;
     }
-}
-
-fn describe(lun: &api::pools::Lun) -> String {
-    let contents = match lun.volume {
-        Some(volume) => format!("volume {volume}"),
-        None if lun.blank => "blank".to_owned(),
-        None => "holds data".to_owned(),
+    let forced = u8::from(force);
+    let planned = PlannedRequest::new("pool_delete", &[("pool", &pool), ("force", &forced)]);
+    super::dry_run::confirm_losses(client, planned).await?;
+    let (status, datastore) = found.map_or((None, None), |it| (it.replication, it.datastore));
+    let removal = match force {
+        true => client.pool_delete_force(&pool).await?,
+        false => client.pool_delete(&pool).await?,
     };
-    let fencing = if lun.reservations {
-        ""
-    } else {
-        ", no persistent reservations"
-    };
-    format!(
-        "{}: {}, {contents}{fencing}",
-        lun.number,
-        size::bytes(lun.size_bytes)
-    )
+    let what = format!("pool {pool}");
+    if force && datastore.is_some() {
+        note(&format!("{what}: its volumes stay on the LUNs"));
+    }
+    if let Some(status) = status.filter(|_| !force) {
+        note(&format!(
+            "{what}: erasing its {}",
+            replication::extent(&status)
+        ));
+    }
+    output.object(&removal, deleted(client, removal.task, &wait, &what).await?)
 }

@@ -1,6 +1,7 @@
 //! `lqx project`.
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::names::{Name, Ref};
 use api::projects::{ObjectKind, ObjectRef, Project, ProjectMove, ProjectSpec, Quota, SharingSet};
 use api::units::Mib;
@@ -243,8 +244,8 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         Command::Share(object) => share(client, object, true, output).await,
         Command::Unshare(object) => share(client, object, false, output).await,
         Command::Delete { name } => {
-            let trash = Mib(client.project_get(&name).await?.usage.trash_mib);
-            super::trash::confirm_loss(&format!("project {name}"), trash)?;
+            let planned = PlannedRequest::new("project_delete", &[("project", &name)]);
+            super::dry_run::confirm_losses(client, planned).await?;
             client.project_delete(&name).await?;
             let text = format!("project {name} deleted");
             output.object(&json!({ "project": name }), text)

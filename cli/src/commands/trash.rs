@@ -8,7 +8,6 @@ use api::projects::ObjectKind;
 use api::trash::{
     PURGE_MAX, TrashEmpty, TrashEntry, TrashRestore, TrashRestored, TrashSettingsUpdate,
 };
-use api::units::Mib;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -21,18 +20,6 @@ use crate::{size, terminal, waiting};
 const HEADERS: [&str; 9] = [
     "name", "kind", "size", "volumes", "deleted", "by", "expires", "id", "message",
 ];
-
-/// Warns that a removal purges `size` of trash, and asks on a terminal.
-pub(super) fn confirm_loss(container: &str, size: Mib) -> Result<(), Failure> {
-    if size == Mib(0) {
-        return Ok(());
-    }
-    note(&format!(
-        "warning: this purges the {} that {container} has in the trash",
-        size::mib(size)
-    ));
-    terminal::confirm_on_terminal("Continue?")
-}
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -153,8 +140,9 @@ async fn restore(client: &Client, options: Restore, output: Output) -> Result<()
         }
     }
     let lines = restored.iter().map(|it: &TrashRestored| {
+        let others = (it.also_restored.iter()).flat_map(|other| ["\n  with ", other.as_str()]);
         let notes = it.notes.iter().flat_map(|note| ["\n  ", note.as_str()]);
-        let notes = String::from_iter(notes);
+        let notes = String::from_iter(others.chain(notes));
         format!("{} {} restored{notes}", it.kind.noun(), it.name)
     });
     output.object(&restored, Vec::from_iter(lines).join("\n"))?;

@@ -40,7 +40,11 @@ fn an_operator_undoes_deletions_and_only_an_administrator_destroys() {
     lab.ok("volume create web --size 1M");
     lab.ok("volume delete web");
     operator(2, "trash restore web", id);
-    operator(0, "trash restore vm/WEB", "VM web restored");
+    operator(
+        0,
+        "trash restore vm/WEB",
+        "VM web restored\n  with volume `web-disk0`",
+    );
     let restored = lab.json("vm show web");
     assert_eq!(restored["id"], id);
     assert_eq!(restored["nics"][0]["mac"], vm["nics"][0]["mac"]);
@@ -74,6 +78,8 @@ fn another_vm_takes_a_volume_from_the_snapshots_of_a_deleted_one() {
     }
     lab.ok("vm snapshot create web before");
     lab.ok("vm delete web");
+    let question = lab.answers(2, "vm disk add db web-disk0", "n");
+    assert!(question.contains("snapshot `before`"), "{question}");
     lab.ok("vm disk add db web-disk0");
     lab.ok("volume export web-disk0 out.raw");
     assert!(fs::read(lab.file("out.raw")).unwrap() == contents);

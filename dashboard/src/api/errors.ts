@@ -15,13 +15,7 @@ export class RequestError extends Error {
 
   constructor(error: ApiError, task?: Task) {
     const isConflict = error.code === "revision_conflict";
-    super(
-      sentence(
-        isConflict
-          ? error.message.replace(/ and is now at revision \d+/, " in the meantime")
-          : error.message,
-      ),
-    );
+    super(sentence(error.message));
     this.original = error.message;
     this.code = error.code;
     this.reason = error.reason;

@@ -36,6 +36,7 @@ export function inScreenWords(message: string, label: (key: string) => string) {
     .replace(/,? (?:with|using) `lqx ([^`]*)`/g, (all, command: string) =>
       ONLY_IN_CLI.test(command) ? all : "",
     )
+    .replace(/ and is now at revision \d+/, " in the meantime")
     .replace(/ \(`[^`]*` in the API\)/g, "")
     .replace(/\bomit `(\w+)`/g, (_, key: string) => `leave “${label(key)}” empty`)
     .replace(/`--([a-z-]+) (on|off)`/g, "$1 `$2`")

@@ -2,26 +2,20 @@ import { useState } from "react";
 import { navigate } from "wouter/use-browser-location";
 import { useWhyNot } from "~/api/availability";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Host } from "~/api/generated/schema";
-import { useItems } from "~/api/queries";
 import { ConfirmDialog } from "~/components/ConfirmDialog";
-import { formatMib } from "~/format/units";
 import { paths } from "~/paths";
 import { Checkbox } from "~/ui/choice-fields";
 
 export function HostRemoveForm({ host }: { host: Host }) {
   const [force, setForce] = useState(false);
-  const volumes = useItems("volume_list").filter(
-    (volume) => volume.host === host.id && !volume.pool,
-  );
+  const input = { host: host.id, force: force ? 1 : undefined };
   const whyNot = useWhyNot(force ? undefined : { kind: "host", id: host.id })("host_remove");
-  const stored = [
-    "Every VM, image and pool that exists only on this host",
-    ...volumes.map(({ name, size }) => `All data on ${name} (${formatMib(size)})`),
-  ];
+  const stored = force ? ["Every VM, image and pool that exists only on this host"] : [];
 
   async function remove() {
-    const removed = await api("host_remove", { host: host.id, force: force ? 1 : undefined });
+    const removed = await api("host_remove", input);
     navigate(paths.hosts);
     return removed;
   }
@@ -32,7 +26,8 @@ export function HostRemoveForm({ host }: { host: Host }) {
       submit="Remove"
       whyNot={whyNot}
       typedName={host.name}
-      losses={[`The membership of ${host.name} in this cluster`, ...(force ? stored : [])]}
+      requests={[planned("host_remove", input)]}
+      losses={[`The membership of ${host.name} in this cluster`, ...stored]}
       onSubmit={remove}
     >
       {host.phase === "silent" && (

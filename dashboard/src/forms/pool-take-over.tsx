@@ -13,12 +13,6 @@ import { Notice } from "~/ui/Notice";
 import { Checkbox } from "~/ui/choice-fields";
 import { TextField } from "~/ui/text-fields";
 
-/** The ID of the pool that a new NFS pool has found in its export. The API has it only in text. */
-export function formerPoolId({ condition, volumes }: Pool) {
-  if (condition?.code !== "pool_taken" || volumes > 0) return undefined;
-  return /another pool, `([0-9a-f-]{36})`/.exec(condition.cause)?.[1];
-}
-
 interface Props {
   pool: Pool;
   formerId: string;

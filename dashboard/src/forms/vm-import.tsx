@@ -87,8 +87,9 @@ export function VmImportForm({ imageId = "" }: { imageId?: string }) {
     { image, body },
     { enabled: Boolean(appliance && values.name), placeholderData: keepPreviousData },
   );
+  const resolved = [...properties.keys()].map((key) => preview.data?.property_warnings?.[key]);
   const warnings = (preview.data?.warnings ?? appliance?.warnings ?? []).filter(
-    (warning) => ![...properties.keys()].some((key) => warning.startsWith(`property \`${key}\``)),
+    (warning) => !resolved.includes(warning),
   );
 
   async function importVm() {

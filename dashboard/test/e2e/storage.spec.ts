@@ -30,7 +30,7 @@ test("a volume is created, grown, moved to a new pool and deleted", async ({ pag
   await page.keyboard.press("Escape");
   await ui.choose("data", "Delete");
   await ui.fill({ "Delete permanently": true });
-  await expect(ui.dialog).toContainText("Volume “data” (128 MiB) would be deleted for good.");
+  await expect(ui.dialog).toContainText("Volume “data” (128 MiB) would be deleted permanently.");
   await ui.submit("Delete", { "Type “data” to confirm": "data" });
   await ui.choose("nas", "Remove");
   await ui.submit("Remove");

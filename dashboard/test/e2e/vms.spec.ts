@@ -113,7 +113,7 @@ test("hardware is edited, and deleting names the volumes that are lost", async (
   await ui.choose("edited", "Delete");
   await ui.fill({ "Also delete": true, "Delete permanently": true });
   await expect(ui.dialog).toContainText(
-    "Volume “edited-disk0” (128 MiB) would be deleted for good.",
+    "Volume “edited-disk0” (128 MiB) would be deleted permanently.",
   );
   await expect(ui.button("Delete", ui.dialog)).toBeDisabled();
   await ui.submit("Delete", { "Type “edited” to confirm": "edited" });

@@ -26,7 +26,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use crate::metrics::Metrics;
-use crate::origin::From;
+use crate::origin::Origin;
 use crate::request_body;
 
 /// rustls reads 4 KiB at a time, which unbuffered costs a system call per page of an upload.
@@ -69,7 +69,7 @@ impl Default for Limits {
 }
 
 /// Identifies a client after the TLS handshake; `None` closes the connection.
-pub type Identify = Arc<dyn Fn(IpAddr, &ServerConnection) -> Option<From> + Send + Sync>;
+pub type Identify = Arc<dyn Fn(IpAddr, &ServerConnection) -> Option<Origin> + Send + Sync>;
 
 /// A connection of any kind. Boxing it compiles hyper's HTTP/1 and HTTP/2 servers only once.
 trait Connection: Any + AsyncRead + AsyncWrite + Unpin + Send {}
@@ -128,7 +128,7 @@ impl Server {
     }
 
     /// Serves a new connection in memory, and returns the client's end.
-    pub fn connect(&self, from: From) -> tokio::io::DuplexStream {
+    pub fn connect(&self, from: Origin) -> tokio::io::DuplexStream {
         let (client, stream) = tokio::io::duplex(READ_BUFFER);
         let server = self.clone();
         self.tasks
@@ -207,7 +207,9 @@ impl Server {
                     let uid = stream.peer_cred().map_or(u32::MAX, |peer| peer.uid());
                     let server = self.clone();
                     self.tasks.spawn(async move {
-                        server.converse(Box::new(stream), From::Local { uid }).await
+                        server
+                            .converse(Box::new(stream), Origin::Local { uid })
+                            .await
                     });
                 }
                 Err(error) => pause_after(&error).await,
@@ -216,7 +218,7 @@ impl Server {
     }
 
     /// Serves one connection to its end.
-    async fn converse(&self, stream: Box<dyn Connection>, from: From) {
+    async fn converse(&self, stream: Box<dyn Connection>, from: Origin) {
         let router = self.router.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(from);

@@ -8,7 +8,7 @@ use api::ids::HostId;
 
 /// The other end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub enum From {
+pub enum Origin {
     /// Over TLS.
     Address(IpAddr),
     /// Over the unix socket, by SO_PEERCRED.
@@ -20,7 +20,7 @@ pub enum From {
     Peer(HostId),
 }
 
-impl From {
+impl Origin {
     /// uid 0 on this machine could do anything without us: the console is administrator.
     pub fn is_console(self) -> bool {
         self == Self::Local { uid: 0 }
@@ -37,7 +37,7 @@ impl From {
     }
 }
 
-impl fmt::Display for From {
+impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address) => address.to_canonical().fmt(f),

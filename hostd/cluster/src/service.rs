@@ -21,7 +21,7 @@ use super::levels::TooOld;
 use super::outside;
 use super::types::{Member, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use super::wire::{self, Decided, PartTaken};
-use crate::origin::From;
+use crate::origin::Origin;
 use crate::peers::Introduction;
 
 /// Longest message: a batch of the longest commands there are.
@@ -79,16 +79,16 @@ fn ended<E>(_: E) -> StatusCode {
 }
 
 /// A host votes and leads in its own name.
-fn own(from: From, vote: &Vote) -> Result<(), StatusCode> {
+fn own(from: Origin, vote: &Vote) -> Result<(), StatusCode> {
     match from {
-        From::Peer(host) if vote.leader_id.node_id == Member::from(host) => Ok(()),
+        Origin::Peer(host) if vote.leader_id.node_id == Member::from(host) => Ok(()),
         _ => Err(StatusCode::FORBIDDEN),
     }
 }
 
 async fn append(
     State(service): State<Arc<Service>>,
-    Extension(from): Extension<From>,
+    Extension(from): Extension<Origin>,
     body: Bytes,
 ) -> Reply {
     let request = wire::append_decode(&body).map_err(malformed)?;
@@ -109,7 +109,7 @@ async fn append(
 
 async fn vote(
     State(service): State<Arc<Service>>,
-    Extension(from): Extension<From>,
+    Extension(from): Extension<Origin>,
     body: Bytes,
 ) -> Reply {
     let request = wire::ballot_decode(&body).map_err(malformed)?;
@@ -121,7 +121,7 @@ async fn vote(
 
 async fn snapshot(
     State(service): State<Arc<Service>>,
-    Extension(from): Extension<From>,
+    Extension(from): Extension<Origin>,
     body: Bytes,
 ) -> Reply {
     let part = wire::part_decode(&body).map_err(malformed)?;
@@ -143,24 +143,24 @@ async fn propose(
     }
 }
 
-async fn read(State(service): State<Arc<Service>>, Extension(from): Extension<From>) -> Reply {
+async fn read(State(service): State<Arc<Service>>, Extension(from): Extension<Origin>) -> Reply {
     answer(&service, from, Ask::Read).await
 }
 
 async fn lease(
     State(service): State<Arc<Service>>,
-    Extension(from): Extension<From>,
+    Extension(from): Extension<Origin>,
     body: Bytes,
 ) -> Reply {
     let level = wire::lease_ask_decode(&body).map_err(malformed)?;
-    if let From::Peer(host) = from {
+    if let Origin::Peer(host) = from {
         service.proposer.pulse.understands(host, level);
     }
     answer(&service, from, Ask::Lease).await
 }
 
-async fn answer(service: &Service, from: From, ask: Ask) -> Reply {
-    let From::Peer(host) = from else {
+async fn answer(service: &Service, from: Origin, ask: Ask) -> Reply {
+    let Origin::Peer(host) = from else {
         return Err(StatusCode::FORBIDDEN);
     };
     let answer = service.proposer.answer(host, ask).await;

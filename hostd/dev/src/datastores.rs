@@ -52,7 +52,7 @@ impl Labels {
 }
 
 /// Replaces a file in one step, because other hosts may be reading it.
-pub(crate) fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+fn replace(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let new = directory.join(format!("{}.new", uuid::Uuid::new_v4()));
     fs::write(&new, bytes)?;

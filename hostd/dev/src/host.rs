@@ -151,16 +151,13 @@ impl DevHost {
     /// The verification code that the console shows while the host waits for approval.
     pub fn join_code(&self) -> Result<Option<String>> {
         let context = self.status.borrow().running()?.context;
-        Ok(context.joining.as_ref().and_then(|it| it.status().code))
+        Ok(context.services()?.joining.status().code)
     }
 
     /// The token for `lqx setup`, or `None` once an administrator exists. Fails without quorum.
     pub async fn setup_token(&self) -> Result<Option<Secret>> {
         let context = self.status.borrow().running()?.context;
-        let cluster = context
-            .cluster
-            .as_ref()
-            .context("the host has no cluster")?;
+        let cluster = context.cluster()?;
         cluster.linearizable().await?;
         if cluster.read(hostd_state::State::setup_done) {
             return Ok(None);
@@ -184,21 +181,19 @@ impl DevHost {
     /// The host that does the leader's work outside Raft, as far as this host knows.
     pub fn coordinator(&self) -> Result<Option<HostId>> {
         let context = self.status.borrow().running()?.context;
-        Ok(context.cluster.as_ref().and_then(|it| it.coordinator()))
+        Ok(context.cluster()?.coordinator())
     }
 
     /// The service that opens points in time of this host's VMs.
     pub fn points_in_time(&self) -> Result<Arc<hostd::protection::points_in_time::PointsInTime>> {
         let context = self.status.borrow().running()?.context;
-        let service = context.services.points_in_time.clone();
-        service.context("the host has no volumes")
+        Ok(context.services()?.points_in_time.clone())
     }
 
     /// The VMs in which users browse backups on this host.
     pub fn file_readers(&self) -> Result<Arc<hostd::protection::readers::FileReaders>> {
         let context = self.status.borrow().running()?.context;
-        let service = context.services.file_readers.clone();
-        service.context("the host cannot read backups")
+        Ok(context.services()?.file_readers.clone())
     }
 
     /// The decrypted UEFI variables and TPM state of a VM on this host.
@@ -216,14 +211,13 @@ impl DevHost {
     /// This host's client for the peer ports of the other hosts.
     pub fn peers(&self) -> Result<Arc<dyn hostd::peers::OtherHosts>> {
         let context = self.status.borrow().running()?.context;
-        context.others.clone().context("the host has no peers")
+        Ok(context.services()?.others.clone())
     }
 
     /// Reads this host's copy of the cluster state.
     pub fn read_state<T>(&self, read: impl FnOnce(&hostd_state::State) -> T) -> Result<T> {
         let context = self.status.borrow().running()?.context;
-        let cluster = context.cluster.as_ref();
-        Ok(cluster.context("the host has no cluster")?.read(read))
+        Ok(context.cluster()?.read(read))
     }
 
     /// Whether the cluster state has recorded the host's current boot.

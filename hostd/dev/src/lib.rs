@@ -5,7 +5,6 @@
 
 mod agent;
 mod backup_files;
-mod block_pools;
 mod bmc;
 mod boot;
 mod clock;

@@ -10,7 +10,7 @@ use api::ids::HostId;
 use api::system::{LogLine, Mode, NetworkSettings, PowerAction, System};
 use api::units::Mib;
 use api::vms::CpuModel;
-use api::{ApiError, ErrorCode, FaultCode};
+use api::{ApiError, ErrorCode};
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
 use hostd::config::{ConfigError, HostConfig};
@@ -20,10 +20,10 @@ use hostd::host::logs::Ring;
 use hostd::host::power::Power;
 use hostd::host::system::Machine;
 use hostd::storage::driver::{Ownership, PoolDriver};
-use hostd::storage::file::definitions::DefinitionFiles;
 use hostd::storage::mounts::Mounts;
 use hostd::storage::replicated::{CephEngine, Engine};
 use hostd::storage::shared::{PoolError, PoolPlan};
+use hostd_fake::{FakeMounts, simulated_disks};
 use hostd_state::Fault;
 use hostd_state::records::cpu::{CpuProfile, HostCpu};
 use hostd_sys::Upload;
@@ -88,48 +88,35 @@ pub(crate) fn cpu() -> HostCpu {
     }
 }
 
-/// Links each shared pool to a subdirectory of the first path: the one named like its server if that
-/// exists, or else its own. The server is never contacted. The second path is the host's directory.
+/// Adds shared LUNs, replicated pools and real Ceph to [`FakeMounts`]. The first path is the
+/// directory of the pools, and the second that of the host.
 #[derive(Debug)]
 pub(crate) struct SimulatedNfs(pub(crate) PathBuf, pub(crate) PathBuf);
 
-fn link(export: &Path, target: &Path) -> Result<(), PoolError> {
-    fs::create_dir_all(export)
-        .and_then(|()| fs::remove_dir(target))
-        .and_then(|()| std::os::unix::fs::symlink(export, target))
-        .map_err(PoolError::ReadOnly)
+impl SimulatedNfs {
+    fn fake(&self) -> FakeMounts {
+        FakeMounts::new(self.0.clone())
+    }
 }
 
 impl Mounts for SimulatedNfs {
-    fn mount(&self, _: HostId, plan: &PoolPlan, target: &Path) -> Result<(), PoolError> {
-        if target.is_symlink() {
-            return Ok(());
-        }
-        if let api::pools::PoolKind::Nfs { server, .. } = &plan.kind
-            && self.0.join(server).is_dir()
-        {
-            return link(&self.0.join(server), target);
-        }
-        link(&self.0.join(plan.pool.to_string()), target)
+    fn mount(&self, host: HostId, plan: &PoolPlan, target: &Path) -> Result<(), PoolError> {
+        self.fake().mount(host, plan, target)
     }
 
-    /// The repository of `SERVER:/a/b` is in `backups/a/b`, for any server.
     fn mount_backup_target(
         &self,
-        _: HostId,
-        _: &str,
+        host: HostId,
+        server: &str,
         export: &str,
         target: &Path,
     ) -> Result<(), PoolError> {
-        let export = export.trim_start_matches('/');
-        link(&self.0.join("backups").join(export), target)
+        self.fake()
+            .mount_backup_target(host, server, export, target)
     }
 
     fn unmount(&self, target: &Path) -> io::Result<()> {
-        match target.is_symlink() {
-            true => fs::remove_file(target),
-            false => Ok(()),
-        }
+        self.fake().unmount(target)
     }
 
     fn driver(
@@ -147,12 +134,7 @@ impl Mounts for SimulatedNfs {
             let driver = SimulatedDatastore::new(host, directories, settings, owner)?;
             return Some(std::sync::Arc::new(driver));
         }
-        Some(std::sync::Arc::new(crate::block_pools::SimulatedPool {
-            directory: self.0.join(plan.pool.to_string()),
-            definitions: DefinitionFiles(self.0.join(plan.pool.to_string())),
-            kind: plan.kind.clone(),
-            owner,
-        }))
+        self.fake().driver(host, plan, owner)
     }
 
     fn replication_engine(&self) -> std::sync::Arc<dyn Engine> {
@@ -163,11 +145,7 @@ impl Mounts for SimulatedNfs {
     }
 
     fn check_folder_support(&self) -> Result<(), Fault> {
-        Err(Fault::new(
-            FaultCode::SimulatedHost,
-            "a simulated host cannot mount folder volumes",
-            "use `make run` to try shared folders",
-        ))
+        self.fake().check_folder_support()
     }
 }
 
@@ -250,7 +228,7 @@ impl SystemApi for SimulatedSystem {
     fn disks(&self) -> Vec<api::pools::HostDisk> {
         let host = self.version_file.ancestors().nth(2);
         let files = host.and_then(FileDisks::of);
-        files.map_or_else(crate::block_pools::disks, |it| it.list())
+        files.map_or_else(simulated_disks, |it| it.list())
     }
 
     fn bmc(&self) -> Option<Box<dyn hostd::host::bmc::Bmc>> {

@@ -66,6 +66,7 @@ struct Table {
 struct Process {
     name: String,
     generation: u64,
+    pid: Option<u32>,
     phase: Phase,
     button: Option<Instant>,
     media: Vec<Option<ImageId>>,
@@ -135,6 +136,7 @@ impl Launcher for FakeLauncher {
         let may_have_closed_firmware = self.has_closed_files(vm);
         let has_agent = lock(&self.shared.table).agents.contains(&vm);
         let details = self.with(vm, |process| VmDetails {
+            pid: process.pid,
             media: (!process.has_ended()).then(|| process.media.clone()),
             agent_answered_in: has_agent.then_some(process.generation),
             rtc_offset: process.rtc_offset,

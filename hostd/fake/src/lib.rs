@@ -1,36 +1,56 @@
-//! Fake backends, for tests and for running the daemon on a workstation without root and KVM. Never used by
-//! the appliance.
+//! Fake backends, for tests and for running the daemon without root and KVM. Never shipped.
 //!
-//! They keep in memory what the real ones keep in the kernel and on disk, follow the same contracts, and can be told to
-//! fail.
+//! VM processes, networks and images are entries in tables, and tests can make them fail. Volumes
+//! always use the real [`HostVolumes`]: [`FakeMounts`] replaces only mounts and pool drivers.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+mod block_pools;
+mod driver_control;
+mod images;
 mod launcher;
 mod links;
+mod mounts;
 mod pykmip;
-mod storage;
 
+pub use block_pools::simulated_disks;
+pub use driver_control::DriverControl;
 pub use hostd_storage::fixtures::*;
+pub use images::FakeImages;
 pub use launcher::{FakeLauncher, FirmwareHold, MigrationHold};
 pub use links::{FakeLinks, NoHostAddress};
+pub use mounts::FakeMounts;
 pub use pykmip::PyKmip;
-pub use storage::{FakeImages, FakeVolumes};
 
 use api::FaultCode;
+use hostd_storage::pools::HostVolumes;
 use hostd_vms::HostBackends;
+use tempfile::TempDir;
+
+/// Volumes are sparse, but storage admits one only if its whole size is free.
+const FREE_BYTES_MIN: u64 = 4 << 30;
 
 /// The backends of one fake host.
-pub type FakeBackends = HostBackends<(FakeLauncher, FakeVolumes, FakeImages, FakeLinks)>;
+pub type FakeBackends = HostBackends<(FakeLauncher, FakeImages, FakeLinks)>;
 
-/// A fake host that has nothing yet.
-pub fn backends() -> FakeBackends {
+/// A fake host without processes, images or networks.
+pub fn backends(volumes: HostVolumes) -> FakeBackends {
     HostBackends::new(
         FakeLauncher::default(),
-        FakeVolumes::default(),
+        volumes,
         FakeImages::default(),
         FakeLinks::default(),
     )
+}
+
+/// A directory for volumes. It is in memory if enough is free there, so that syncs cost nothing.
+pub fn temporary_directory() -> TempDir {
+    let memory = rustix::fs::statvfs("/dev/shm");
+    let created = match memory.is_ok_and(|it| it.f_bavail * it.f_frsize >= FREE_BYTES_MIN) {
+        true => TempDir::new_in("/dev/shm"),
+        false => TempDir::new(),
+    };
+    created.expect("the temporary directory is writable")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

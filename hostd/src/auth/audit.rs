@@ -7,7 +7,7 @@ use api::units::Millis;
 use api::users::{AuditRecord, TokenKind};
 use hostd_state::{Feature, State};
 
-use super::{Caller, From};
+use super::{Caller, Origin};
 
 /// Longest object name kept: a caller chooses it.
 const OBJECT_LEN_MAX: usize = 128;
@@ -22,7 +22,7 @@ pub(crate) fn names_a_path(endpoint: &Info) -> bool {
 /// The record of a call. `outcome` is what is known so far; `apply` writes its own judgement over it.
 pub fn record(
     caller: &Caller,
-    from: From,
+    from: Origin,
     endpoint: &Info,
     object: &str,
     request: RequestId,

@@ -26,7 +26,7 @@ use api::users::Role;
 use hostd_state::transitions::totp::TotpProof;
 use serde::{Deserialize, Serialize};
 
-pub use hostd_cluster::origin::From;
+pub use hostd_cluster::origin::Origin;
 pub use password::{HashCost, Passwords, long_enough};
 pub use setup::SetupToken;
 pub use throttle::Throttle;

@@ -14,7 +14,7 @@ use api::{ApiError, ErrorCode};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Caller, From, throttle};
+use super::{Caller, Origin, throttle};
 
 /// The time that a write, and each KiB of it, takes from a budget: 1,000 writes or 1 MiB a second.
 const COST: Duration = Duration::from_millis(1);
@@ -59,7 +59,7 @@ struct Account {
 }
 
 impl WriteLimits {
-    pub(crate) fn budget(&self, caller: &Caller, from: From) -> Budget {
+    pub(crate) fn budget(&self, caller: &Caller, from: Origin) -> Budget {
         let writer = match caller {
             _ if from.is_console() => return Budget(None),
             Caller::Console => return Budget(None),
@@ -178,7 +178,7 @@ mod tests {
 
     use super::*;
 
-    const REMOTE: From = From::Address(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)));
+    const REMOTE: Origin = Origin::Address(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)));
 
     fn user(id: UserId) -> Caller {
         Caller::User {
@@ -218,7 +218,7 @@ mod tests {
 
         let budget = limits.budget(&user(bob), REMOTE);
         assert_eq!(flood(&budget, 249 << 10), (20, 20));
-        let console = limits.budget(&user(bob), From::Local { uid: 0 });
+        let console = limits.budget(&user(bob), Origin::Local { uid: 0 });
         assert_eq!(console.admit(249 << 10).now_or_never(), Some(Ok(())));
 
         let anonymous = limits.budget(&Caller::Nobody, REMOTE);

@@ -302,13 +302,19 @@ impl State {
         self.selected = wanted.min(rows.saturating_sub(1));
     }
 
+    /// Whether the installer refuses this disk as a member of a firmware RAID.
+    pub(super) fn is_firmware_raid(&self, disk: &str) -> bool {
+        let mut members = self.install.iter().flat_map(|it| &it.firmware_raid_disks);
+        members.any(|it| it == disk)
+    }
+
     fn on_key_disks(&mut self, key: Key) {
         let disks = self
             .install
             .as_ref()
             .map_or(&[][..], |install| &install.disks);
         if let (Key::Enter, Some(disk)) = (key, disks.get(self.selected)) {
-            if disk.content.starts_with(crate::host::firmware_raid::MEMBER) {
+            if self.is_firmware_raid(&disk.name) {
                 let why = "Firmware RAID is not supported: the install would not be mirrored.";
                 self.message = Some(why.to_owned());
                 return;
@@ -465,6 +471,7 @@ mod tests {
             phase: InstallPhase::Waiting,
             uefi: true,
             awaits_seed: false,
+            firmware_raid_disks: Vec::new(),
         }));
         state
     }

@@ -134,7 +134,7 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
         host,
         probes,
         daemon.context.system.clone(),
-        daemon.context.vms.clone(),
+        daemon.services.vms.clone(),
     );
     let bind = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port));
     let listeners = Listeners {
@@ -144,15 +144,10 @@ pub(super) async fn run(base: &Base, install: &Install) -> Result<()> {
             .context("listening for other hosts")?,
         local: Some(local_socket()?),
     };
-    let (cluster, neighbours) = (daemon.cluster.clone(), daemon.neighbours.clone());
+    let (cluster, neighbours) = (daemon.cluster.clone(), daemon.identity.neighbours.clone());
     let announced = announced(host, &management, &cluster, &daemon.tls);
-    let options = daemon
-        .context
-        .services
-        .options
-        .as_ref()
-        .context("the daemon has no host options")?;
-    let loops = daemon.context.services.loops.clone();
+    let options = &daemon.services.options;
+    let loops = daemon.services.loops.clone();
     let mut driver = Driver::new(Place::Appliances, &cluster, host, loops.clone());
     let parts = || (management.clone(), cluster.clone(), host);
     driver.start(&table::ROUTING, options.routing.clone(), |it, pacer| {

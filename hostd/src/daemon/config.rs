@@ -65,21 +65,6 @@ pub struct Backends<L, N> {
     pub system: Arc<dyn SystemApi>,
 }
 
-impl<L, N> Backends<L, N> {
-    /// Separates the network backend, which only the reconcilers own, from the shared ones.
-    pub(super) fn take_links(self) -> (N, Backends<L, ()>) {
-        let rest = Backends {
-            launcher: self.launcher,
-            processes: self.processes,
-            links: (),
-            converter: self.converter,
-            mounts: self.mounts,
-            system: self.system,
-        };
-        (self.links, rest)
-    }
-}
-
 /// The sockets that a daemon serves.
 #[derive(Debug)]
 pub struct Listeners {

@@ -2,65 +2,51 @@
 
 use std::sync::Arc;
 
-use api::ids::HostId;
 use hostd_sys::background::{Loops, track};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use super::node::Node;
 use super::registration::Registration;
-use super::subsystems::{Jobs, Storage};
-use super::{Backends, DaemonConfig};
+use super::{Backends, DaemonConfig, HostIdentity};
 use crate::cluster::Cluster;
 use crate::host::Roots;
+use crate::http::Services;
 use crate::imports::Imports;
-use crate::keys::Keys;
 use crate::loops::Driver;
 use crate::loops::table::{self, Place};
 use crate::on_demand::Copies;
 use crate::peers::Peers;
 use crate::protection::readers::FileReaders;
-use crate::protection::vm_backups::Backups;
 use crate::reconcile::image_transfers::ImageTransfers;
 use crate::reconcile::memory_tier::TierReconciler;
 use crate::reconcile::{self, definitions, resource_pools};
-use crate::replicated::Replicator;
 use crate::vms::{HostBackends, Launcher, MigratingBackends};
 
 pub(super) struct Member {
     tier: TierReconciler,
-    cluster: Cluster,
-    host: HostId,
     peers: Peers,
     registration: Registration,
     transfers: ImageTransfers,
-    backups: Arc<Backups>,
-    readers: Arc<FileReaders>,
-    imports: Arc<Imports>,
-    keys: Arc<Keys>,
-    replicator: Arc<Replicator>,
+    services: Arc<Services>,
     roots: Roots,
 }
 
 impl Member {
-    pub(super) fn new<L>(
+    pub(super) fn new<L, N>(
         config: &DaemonConfig,
-        backends: &Backends<L, ()>,
-        node: &Node,
-        storage: &Storage,
-        jobs: &Jobs,
+        backends: &Backends<L, N>,
+        identity: &HostIdentity,
+        services: Arc<Services>,
     ) -> Self {
-        let (cluster, host) = (&node.cluster, node.host);
+        let (cluster, host) = (&services.cluster, services.host);
         Self {
             tier: TierReconciler::new(cluster, host, &config.roots, backends.system.memory_tier()),
-            cluster: cluster.clone(),
-            host,
-            peers: node.peers.clone(),
+            peers: identity.peers.clone(),
             registration: Registration::new(
                 config,
-                &node.settings,
-                &node.tls,
-                &node.peers,
+                &identity.settings,
+                &services.tls,
+                &identity.peers,
                 cluster,
                 backends.system.boot(),
             ),
@@ -68,17 +54,13 @@ impl Member {
                 upload_idle_max: config.upload_idle_max,
                 cluster: cluster.clone(),
                 host,
-                store: storage.images.clone(),
+                store: services.images.clone(),
                 loopback: config.loopback_downloads,
                 mounts: backends.mounts.clone(),
                 data: config.data.clone(),
             },
-            backups: jobs.backups.clone(),
-            readers: jobs.readers.clone(),
-            imports: jobs.imports.clone(),
-            keys: storage.keys.clone(),
-            replicator: jobs.replicator.clone(),
             roots: config.roots.clone(),
+            services,
         }
     }
 
@@ -97,7 +79,8 @@ impl Member {
             is_complete = track("registration", registration.register()) => is_complete,
         };
         info!("host registered with the cluster");
-        let (cluster, host) = (&self.cluster, self.host);
+        let services = &self.services;
+        let (cluster, host) = (&services.cluster, services.host);
         let mut members = Driver::new(Place::Members, cluster, host, Loops::current());
         let mut driver = Driver::new(Place::ComputeHosts, cluster, host, Loops::current());
         members.start(&table::HOST_REPORTS, registration.clone(), async |it, _| {
@@ -107,7 +90,7 @@ impl Member {
             info!("this host is a witness and runs no VMs, storage or networks");
         } else {
             let prepare = async {
-                self.replicator.start_loops(&mut driver);
+                services.replicator.start_loops(&mut driver);
                 if !is_complete {
                     registration.await_floor().await;
                 }
@@ -124,20 +107,19 @@ impl Member {
                 backends.launcher.changed(),
             );
             reconcile::start_all(&mut driver, cluster, &self.peers, backends);
-            definitions::start(
-                &mut driver,
-                cluster.clone(),
-                host,
-                self.backups.volumes.clone(),
-            );
+            definitions::start(&mut driver, cluster.clone(), host, services.volumes.clone());
             driver.start(&table::RESOURCE_POOLS, parts, resource_pools::enforce);
             driver.start(&table::IMAGE_TRANSFERS, self.transfers, ImageTransfers::run);
-            driver.start(&table::IMPORTS, self.imports, Imports::run);
+            driver.start(&table::IMPORTS, services.imports.clone(), Imports::run);
             driver.start(&table::ON_DEMAND_COPIES, copies, Copies::repeat);
             Arc::new(self.tier).start_loops(&mut driver);
-            self.keys.start_loops(&mut driver);
-            self.backups.start_loops(&mut driver);
-            driver.start(&table::FILE_READERS, self.readers, FileReaders::run);
+            services.keys.start_loops(&mut driver);
+            services.backups.start_loops(&mut driver);
+            driver.start(
+                &table::FILE_READERS,
+                services.file_readers.clone(),
+                FileReaders::run,
+            );
         }
         stop.cancelled().await;
         tokio::join!(driver.shutdown(), members.shutdown());

@@ -15,27 +15,41 @@ use crate::config::HostConfig;
 use crate::http::tls::TlsIdentity;
 use crate::joining::{self, Joiner, Joining, Neighbours, Pace};
 use crate::metrics::Metrics;
-use crate::peers::{self, Peers};
+use crate::peers::{self, OtherHosts, Peers};
 
 /// The length of a host's lease in election timeouts. A new leader is elected well within it.
 const LEASE_ELECTIONS: u32 = 10;
 
-pub(super) struct Node {
-    pub(super) host: HostId,
-    pub(super) settings: HostConfig,
-    pub(super) tls: TlsIdentity,
-    pub(super) peers: Peers,
-    pub(super) cluster: Cluster,
+/// A running Raft node, with everything else that the host's services need from this stage.
+pub struct Node {
+    /// This host's ID.
+    pub host: HostId,
+    /// The API's certificate.
+    pub tls: TlsIdentity,
+    /// The Raft node.
+    pub cluster: Cluster,
+    /// The client for the other hosts.
+    pub others: Arc<dyn OtherHosts>,
     /// Whether this start has completed a join, so that local data may be from another cluster.
-    pub(super) is_new_cluster: bool,
+    pub is_new_cluster: bool,
+    /// This host's request to join another cluster.
+    pub joining: Joining,
+    /// The Prometheus metrics.
+    pub metrics: Metrics,
+    /// The status of the background loops.
+    pub loops: Loops,
+}
+
+/// The name, key and announcements by which other hosts know this host.
+pub struct HostIdentity {
+    pub(super) settings: HostConfig,
+    pub(super) peers: Peers,
     pub(super) neighbours: Neighbours,
-    pub(super) joining: Joining,
-    pub(super) metrics: Metrics,
-    pub(super) loops: Loops,
 }
 
 impl Node {
-    pub(super) async fn start(config: &DaemonConfig) -> Result<Self> {
+    /// Completes a pending join, opens the host's keys and starts Raft.
+    pub async fn start(config: &DaemonConfig) -> Result<(Self, HostIdentity)> {
         let state = &config.state;
         let is_new_cluster = joining::carry_out(state).context("joining the cluster")?;
         let mut settings = HostConfig::read(state)?;
@@ -68,23 +82,22 @@ impl Node {
         let neighbours = Neighbours::default();
         let joining = open_joining(config, &mut settings, &tls, &peers, &cluster, &neighbours)
             .context("reading the pending join request")?;
-        Ok(Self {
+        let node = Self {
             host,
-            settings,
             tls,
-            peers,
             cluster,
+            others: Arc::new(peers.clone()),
             is_new_cluster,
-            neighbours,
             joining,
             metrics,
             loops,
-        })
-    }
-
-    /// A client for the other hosts.
-    pub(super) fn others(&self) -> Arc<Peers> {
-        Arc::new(self.peers.clone())
+        };
+        let identity = HostIdentity {
+            settings,
+            peers,
+            neighbours,
+        };
+        Ok((node, identity))
     }
 }
 

@@ -12,19 +12,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::identity::keep_identity;
-use super::{DaemonConfig, Listeners};
+use super::{DaemonConfig, HostIdentity, Listeners};
 use crate::balancing::Balancer;
 use crate::cluster::Cluster;
-use crate::cluster_update::UpdateStore;
-use crate::config::HostConfig;
 use crate::http::tls::TlsIdentity;
-use crate::http::{self, Context, ServerConfig};
-use crate::joining::{Joining, Neighbours};
-use crate::keys::Keys;
+use crate::http::{self, Context, ServerConfig, Services};
 use crate::loops::{Driver, table};
-use crate::monitoring::Monitor;
-use crate::peers::{PeerServer, Peers};
-use crate::replicated::Replicator;
+use crate::peers::PeerServer;
 use crate::verification::Verifier;
 
 /// After the Raft log has failed, how often its disk is probed.
@@ -42,22 +36,15 @@ pub struct Daemon {
     pub tls: TlsIdentity,
     /// The state shared by API handlers.
     pub context: Arc<Context>,
-    pub(super) neighbours: Neighbours,
+    pub(super) services: Arc<Services>,
     pub(super) config: DaemonConfig,
-    pub(super) settings: HostConfig,
-    pub(super) peers: Peers,
-    pub(super) joining: Joining,
+    pub(super) identity: HostIdentity,
     /// Stops the reconcilers.
     pub(super) stop_loops: CancellationToken,
     /// Drains the guests before a power-off.
     pub(super) draining: JoinHandle<()>,
     /// The loops that run on every host.
     pub(super) driver: Driver,
-    pub(super) balancer: Arc<Balancer>,
-    pub(super) monitor: Arc<Monitor>,
-    pub(super) replicator: Arc<Replicator>,
-    pub(super) updates: Arc<UpdateStore>,
-    pub(super) keys: Arc<Keys>,
 }
 
 impl Daemon {
@@ -66,8 +53,10 @@ impl Daemon {
         let Self {
             cluster,
             config,
-            joining,
-            peers,
+            services,
+            identity: HostIdentity {
+                settings, peers, ..
+            },
             mut driver,
             ..
         } = self;
@@ -77,7 +66,7 @@ impl Daemon {
             let (context, shutdown) = (self.context.clone(), config.shutdown.clone());
             Verifier {
                 cluster: cluster.clone(),
-                host: self.settings.host,
+                host: services.host,
                 connect: Arc::new(move |caller, from| {
                     http::server::client_as(&context, caller, from, shutdown.clone())
                 }),
@@ -87,19 +76,19 @@ impl Daemon {
             listener: listeners.peers,
             router: cluster
                 .service()
-                .merge(self.balancer.service())
-                .merge(self.monitor.service())
+                .merge(services.balancer.service())
+                .merge(services.monitor.service())
                 .merge(http::going_down::service(self.context.system.clone()))
-                .merge(self.replicator.service())
-                .merge(self.updates.service())
-                .merge(self.keys.service())
+                .merge(services.replicator.service())
+                .merge(services.updates.service())
+                .merge(services.keys.service())
                 .fallback_service(api),
             limits: http::Limits::default(),
             metrics: self.context.metrics.clone(),
             shutdown: config.shutdown.clone(),
         };
-        let (vms, system) = (self.context.vms.clone(), self.context.system.clone());
-        (self.monitor).start_loops(&mut driver, config.roots.clone(), vms, system);
+        let (vms, system) = (services.vms.clone(), self.context.system.clone());
+        (services.monitor).start_loops(&mut driver, config.roots.clone(), vms, system);
         let server = ServerConfig {
             tls_listener: Some(listeners.api),
             tls: Some(self.tls.clone()),
@@ -113,10 +102,16 @@ impl Daemon {
         });
         driver.start(&table::IDENTITY, self.tls, |tls, pacer| {
             let (folder, address) = (config.state.clone(), config.address);
-            keep_identity(folder, tls, self.settings, address, cluster.clone(), pacer)
+            keep_identity(folder, tls, settings, address, cluster.clone(), pacer)
         });
-        driver.start(&table::JOINING, joining, async |it, _| it.run().await);
-        driver.start(&table::BALANCING, self.balancer, Balancer::repeat);
+        driver.start(&table::JOINING, services.joining.clone(), async |it, _| {
+            it.run().await
+        });
+        driver.start(
+            &table::BALANCING,
+            services.balancer.clone(),
+            Balancer::repeat,
+        );
         driver.start(&table::VERIFICATION, verifier, |it, pacer| {
             it.run(stopping, pacer)
         });
@@ -134,7 +129,7 @@ impl Daemon {
         self.stop_loops.cancel();
         self.draining.abort();
         driver.shutdown().await;
-        self.monitor.save().await;
+        services.monitor.save().await;
         Ok(())
     }
 }

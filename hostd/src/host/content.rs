@@ -6,7 +6,7 @@
 use uuid::Uuid;
 
 use super::blocks::Block;
-use super::firmware_raid::{self, RaidFormat};
+use super::firmware_raid::RaidFormat;
 use super::partitions::{MARK_OFFSET, MIB, TYPE_ESP, Table, mark};
 use super::read_at::{Device, ReadAt, Window};
 use crate::host::fat::Fat;
@@ -172,7 +172,7 @@ impl std::fmt::Display for Content {
             Self::Blank => f.write_str("blank"),
             Self::Interrupted(id) => write!(f, "interrupted limiquantix install {id}"),
             Self::Install(id) => write!(f, "limiquantix install {id}"),
-            Self::FirmwareRaid { format, .. } => write!(f, "{} ({format})", firmware_raid::MEMBER),
+            Self::FirmwareRaid { format, .. } => write!(f, "firmware RAID member ({format})"),
             Self::Table { kind, partitions } => {
                 let s = if *partitions == 1 { "" } else { "s" };
                 write!(f, "{kind} partition table ({partitions} partition{s})")

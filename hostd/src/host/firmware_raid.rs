@@ -12,8 +12,6 @@ const DDF_ALTERNATIVE_FROM_END: usize = 257 * 512;
 /// Both sizes are tried on every disk: mdadm uses 512 for DDF whatever the disk's sector size.
 const SECTOR_SIZES: [usize; 2] = [512, 4096];
 
-/// Starts the description of a member disk's contents.
-pub const MEMBER: &str = "firmware RAID member";
 /// What the operator can do about a member disk.
 pub const REMEDY: &str = "delete the RAID volume in the firmware setup, or erase leftover \
                           metadata with `wipefs --all` from a Linux live system";

@@ -18,10 +18,9 @@ use self::routing::Routing;
 use crate::config::{ConfigError, write_durably};
 
 /// The current options, and the clock status that results from them. Clones share both.
-/// The default value is kept only in memory.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Options {
-    file: Option<PathBuf>,
+    file: PathBuf,
     pub(super) values: watch::Sender<HostOptions>,
     pub(super) clock: watch::Sender<HostClock>,
     pub(crate) routing: Routing,
@@ -34,10 +33,10 @@ impl Options {
         let values = read(&file)?;
         switch_vhost_net(&values);
         Ok(Self {
-            file: Some(file),
+            file,
             values: watch::Sender::new(values),
             routing: Routing::open(state)?,
-            ..Self::default()
+            clock: watch::Sender::default(),
         })
     }
 
@@ -52,10 +51,8 @@ impl Options {
         let mut result = Ok(());
         // The channel's lock orders concurrent writers.
         self.values.send_if_modified(|values| {
-            if let Some(file) = &self.file
-                && let Err(error) = write_durably(file, text.as_bytes())
-            {
-                result = Err(ConfigError::Write(file.clone(), error));
+            if let Err(error) = write_durably(&self.file, text.as_bytes()) {
+                result = Err(ConfigError::Write(self.file.clone(), error));
                 return false;
             }
             values.clone_from(wanted);

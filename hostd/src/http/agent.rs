@@ -176,7 +176,7 @@ pub(super) async fn vm_freeze(call: Call) -> Result<Reply, ApiError> {
             "thaw them, or wait for the freeze to end",
         ));
     }
-    let vms = &call.context.vms;
+    let vms = &call.services()?.vms;
     let frozen = target.audited(&call, "", async {
         vms.allow_freeze(target.vm, FREEZE_WITHIN);
         let frozen = target.guest.freeze().await;
@@ -191,7 +191,7 @@ pub(super) async fn vm_freeze(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_thaw(call: Call) -> Result<Reply, ApiError> {
     let target = Target::of(&call)?;
     let thawed = target.audited(&call, "", target.guest.thaw()).await;
-    call.context.vms.allow_freeze(target.vm, Duration::ZERO);
+    call.services()?.vms.allow_freeze(target.vm, Duration::ZERO);
     let file_systems = thawed?;
     Reply::json(&GuestFreezeCount { file_systems }, None)
 }
@@ -204,7 +204,7 @@ impl Target {
             Some((vm.id, vm.name.to_string()))
         })?;
         let (vm, name) = found.ok_or_else(|| not_found("vm", &reference))?;
-        let vms = Arc::clone(&call.context.vms);
+        let vms = Arc::clone(&call.services()?.vms);
         let guest = Guest::new(move || {
             let vms = Arc::clone(&vms);
             Box::pin(async move { vms.agent(vm).await })

@@ -20,11 +20,11 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::context::Context;
+use super::context::{Context, Services};
 use super::error::{bad_request, internal};
 use super::{kept_volumes, transient};
 use crate::auth::write_limits::Budget;
-use crate::auth::{Caller, From, audit, token};
+use crate::auth::{Caller, Origin, audit, token};
 use crate::cluster::ProposeError;
 
 /// A call that was let through.
@@ -36,7 +36,7 @@ pub struct Call {
     /// Who asks.
     pub caller: Caller,
     /// From where.
-    pub from: From,
+    pub from: Origin,
     /// Its id.
     pub request: RequestId,
     /// Ends when the daemon goes down; long replies watch it.
@@ -84,6 +84,11 @@ impl Call {
             upgrade: None,
             dry_run: None,
         })
+    }
+
+    /// The host's services. Fails in the installer.
+    pub(super) fn services(&self) -> Result<&Services, ApiError> {
+        self.context.services()
     }
 
     /// A part of the path.
@@ -274,7 +279,7 @@ pub(super) async fn note(
     budget: &Budget,
     record: api::users::AuditRecord,
 ) -> Result<(), ApiError> {
-    let Some(cluster) = &context.cluster else {
+    let Some(Services { cluster, .. }) = context.installed() else {
         tracing::info!(
             who = record.who,
             action = record.action,
@@ -318,7 +323,7 @@ pub enum Reply {
     /// A stream or an upgrade.
     Raw(Response),
     /// Another host's answer, as it is.
-    Elsewhere(Response),
+    Forwarded(Response),
 }
 
 impl Reply {

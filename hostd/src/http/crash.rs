@@ -16,7 +16,7 @@ use crate::archive::archive;
 /// The endpoint `vm_nmi`.
 pub(super) async fn vm_nmi(call: Call) -> Result<Reply, ApiError> {
     let (vm, name) = target(&call)?;
-    let sent = call.context.vms.interrupt(vm).await;
+    let sent = call.services()?.vms.interrupt(vm).await;
     sent.map_err(|why| {
         let message = format!("could not send an NMI to VM `{name}`: {why}");
         ApiError::new(ErrorCode::WrongPhase, message, HINT)
@@ -30,7 +30,7 @@ pub(super) async fn vm_dump(call: Call) -> Result<Reply, ApiError> {
     let (vm, name) = target(&call)?;
     // Before anything leaves: whoever has a guest's memory has its secrets.
     call.note(&name, "ok").await?;
-    let memory = call.context.vms.dump(vm).await.map_err(|why| {
+    let memory = call.services()?.vms.dump(vm).await.map_err(|why| {
         let message = format!("could not dump the memory of VM `{name}`: {why}");
         ApiError::new(ErrorCode::WrongPhase, message, HINT)
     })?;
@@ -41,7 +41,7 @@ pub(super) async fn vm_dump(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn vm_crash_dump(call: Call) -> Result<Reply, ApiError> {
     let (vm, name) = target(&call)?;
     let file = call
-        .context
+        .services()?
         .vms
         .crash_dump(vm)
         .map_err(|error| no_dump(&name, &error))?;
@@ -53,7 +53,7 @@ pub(super) async fn vm_crash_dump(call: Call) -> Result<Reply, ApiError> {
 /// The endpoint `vm_crash_dump_delete`.
 pub(super) async fn vm_crash_dump_delete(call: Call) -> Result<Reply, ApiError> {
     let (vm, name) = target(&call)?;
-    call.context
+    call.services()?
         .vms
         .remove_crash_dump(vm)
         .map_err(|error| no_dump(&name, &error))?;
@@ -92,7 +92,7 @@ pub(super) async fn vm_vmm_log(call: Call) -> Result<Reply, ApiError> {
 
 /// A VM's VMM log on this host, as plain text.
 pub(super) fn vmm_log(call: &Call, vm: VmId) -> Result<String, ApiError> {
-    let log = call.context.vms.vmm_log(vm);
+    let log = call.services()?.vms.vmm_log(vm);
     let log = log.map_err(|error| internal("could not read the VMM log", &error))?;
     Ok(plain(&String::from_utf8_lossy(&log)))
 }
@@ -106,12 +106,12 @@ pub(super) async fn vm_report(call: Call) -> Result<Reply, ApiError> {
     let crash = crash
         .map(|it| document(serde_json::to_vec_pretty(&it)))
         .transpose()?;
-    let screen = call.context.vms.last_screen(vm);
+    let screen = call.services()?.vms.last_screen(vm);
     // Tar headers hold short ASCII paths.
     let name = record
         .as_ref()
         .map_or_else(|| vm.to_string(), |record| record.name.hostname());
-    let counters = call.context.vms.counters(vm).await;
+    let counters = call.services()?.vms.counters(vm).await;
     let console = printed(&call, vm).await?;
     let vmm = vmm_log(&call, vm)?;
     let id = vm.to_string();
@@ -158,7 +158,7 @@ pub(super) fn octets(body: Body) -> Reply {
 
 /// What a VM's guest has printed last, as plain text.
 async fn printed(call: &Call, vm: VmId) -> Result<String, ApiError> {
-    let output = call.context.vms.output(vm).await;
+    let output = call.services()?.vms.output(vm).await;
     let output =
         output.map_err(|error| internal("the guest's console output is unavailable", &error))?;
     Ok(plain(&String::from_utf8_lossy(&output)))

@@ -9,19 +9,20 @@ use api::{ApiError, ErrorCode};
 use hostd_state::State;
 use tokio::time::timeout;
 
-use super::context::Context;
+use super::context::{Context, Services};
 use crate::monitoring::alerts::cluster_outdated;
 
 /// The raise follows the last trial, or the restore of an old configuration, within this time.
 const RAISE_WITHIN: Duration = Duration::from_secs(5);
 
 /// What it takes to back up the configuration, stop guests, update the remaining hosts or go back.
-static ALLOWED: [&Info; 17] = [
+static ALLOWED: [&Info; 18] = [
     &endpoints::backup_create.info,
     &endpoints::cluster_key_export.info,
     &endpoints::cluster_update_pause.info,
     &endpoints::cluster_update_resume.info,
     &endpoints::console_unlock.info,
+    &endpoints::dry_run.info,
     &endpoints::host_disks_unlock.info,
     &endpoints::host_maintenance_set.info,
     &endpoints::host_power.info,
@@ -37,7 +38,7 @@ static ALLOWED: [&Info; 17] = [
 ];
 
 pub(super) async fn admit(context: &Context, endpoint: &Info) -> Result<(), ApiError> {
-    let Some(cluster) = &context.cluster else {
+    let Some(Services { cluster, .. }) = context.installed() else {
         return Ok(());
     };
     let signs_in = endpoint.path.starts_with("/sessions") && !endpoint.path.contains("/current/");

@@ -8,9 +8,8 @@ use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::future::join_all;
 
-use super::context::Context;
+use super::context::Services;
 use crate::balancing::fetch;
-use crate::cluster::Cluster;
 use crate::host::SystemApi;
 
 const PATH: &str = "/host/going-down";
@@ -23,9 +22,9 @@ pub(crate) fn service(system: Arc<dyn SystemApi>) -> Router {
 }
 
 /// The other hosts that answer, and do not say that they are going down.
-pub(super) async fn staying(context: &Context, cluster: &Cluster) -> Vec<HostId> {
+pub(super) async fn staying(services: &Services) -> Vec<HostId> {
+    let (cluster, others) = (&services.cluster, &*services.others);
     let ask = async |host| {
-        let others = context.others.as_deref()?;
         let goes_down = fetch::<bool>(others, host, PATH, ANSWER_WITHIN).await;
         (!matches!(goes_down, Ok(true))).then_some(host)
     };

@@ -15,8 +15,8 @@ mod browser;
 pub mod call;
 pub mod context;
 mod dispatch;
-pub(crate) mod elsewhere;
 pub mod error;
+mod forwarding;
 mod kept_volumes;
 mod listing;
 mod noun;
@@ -38,7 +38,7 @@ pub(crate) mod going_down;
 mod screenshot;
 mod stream;
 
-pub use context::{Context, Services};
+pub use context::{Context, DaemonMode, Services};
 pub use routes::router;
 pub use server::{Limits, ServerConfig, serve};
 pub use tls::{HostNames, TlsIdentity};

@@ -7,7 +7,7 @@ use api::ids::{HostId, ImageId};
 use futures_util::future::BoxFuture;
 use hostd_storage::{ImageSource, IntoImageSource};
 
-use super::elsewhere::asked_by_host;
+use super::forwarding::internal_request;
 use hostd_cluster::peers::OtherHosts;
 use hostd_sys::Upload;
 
@@ -21,12 +21,6 @@ impl ImageSource for PeerImages {
     }
 }
 
-impl<T: OtherHosts + 'static> IntoImageSource<PeerImages> for Arc<T> {
-    fn into_image_source(self) -> Arc<dyn ImageSource> {
-        Arc::new(PeerImages(self))
-    }
-}
-
 impl IntoImageSource<PeerImages> for Arc<dyn OtherHosts> {
     fn into_image_source(self) -> Arc<dyn ImageSource> {
         Arc::new(PeerImages(self))
@@ -34,6 +28,6 @@ impl IntoImageSource<PeerImages> for Arc<dyn OtherHosts> {
 }
 
 async fn fetch(others: &dyn OtherHosts, image: ImageId, from: HostId) -> Result<Upload, String> {
-    let request = asked_by_host(&image_download.info, image)?;
+    let request = internal_request(&image_download.info, image)?;
     crate::peer_download::download(others, from, request).await
 }

@@ -14,15 +14,15 @@ use tokio::time::Instant;
 use super::call::Call;
 use super::transient;
 
-/// Purges the trash in `container` unless `removal` would be refused. The caller then proposes the
-/// removal, which reports any refusal.
+/// Purges the trash in `container`, unless `removal` would be refused or is part of a dry run. The
+/// caller then proposes the removal, which reports any refusal.
 pub(super) async fn before_removal(
     call: &Call,
     container: Container,
     removal: &Command,
 ) -> Result<(), ApiError> {
     let (entries, _) = call.look(|state| state.trash_to_purge(container))?;
-    if entries.is_empty() {
+    if entries.is_empty() || call.dry_run.is_some() {
         return Ok(());
     }
     let removal = removal.clone();

@@ -8,6 +8,7 @@ use api::endpoints::{
     BodyKind, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_LEN_MAX, Info, Method, Removal, Schemas,
 };
 use api::units::Millis;
+use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use hostd_state::{Idempotency, Outcome};
@@ -16,12 +17,13 @@ use sha2::{Digest, Sha256};
 
 use super::call::{Call, Reply};
 use super::context::Context;
+use super::dispatch::{Target, read_body};
 use super::error::bad_request;
 use crate::auth::Caller;
 use crate::auth::token::hex;
 
 /// The caller's earlier request with the same key.
-pub(super) struct FirstAttempt {
+struct FirstAttempt {
     revision: u64,
     digest: String,
     outcome: Outcome,
@@ -29,8 +31,32 @@ pub(super) struct FirstAttempt {
     restorable_until: Option<Millis>,
 }
 
+/// Returns the reply to a repeated deletion, and redirects the `path` of a repeated rename to the
+/// object. If this reads `body`, it puts the same bytes back.
+pub(super) async fn replay(
+    target: &Target,
+    caller: &Caller,
+    parts: &Parts,
+    path: &mut [(String, String)],
+    body: &mut Body,
+) -> Result<Option<Reply>, ApiError> {
+    let endpoint = target.endpoint;
+    let Some(first) = first_attempt(&target.context, endpoint, caller, &parts.headers) else {
+        return Ok(None);
+    };
+    let (json, _) = read_body(endpoint, &parts.headers, std::mem::take(body)).await?;
+    if idempotency(endpoint, parts, &json)?.is_some_and(|it| it.digest == first.digest) {
+        if let Some(reply) = first.deletion(endpoint) {
+            return reply.map(Some);
+        }
+        first.follow_rename(endpoint, path);
+    }
+    *body = json.into();
+    Ok(None)
+}
+
 /// Finds the first attempt of a request that could have renamed or deleted something.
-pub(super) fn first_attempt(
+fn first_attempt(
     context: &Context,
     endpoint: &Info,
     caller: &Caller,
@@ -53,13 +79,9 @@ pub(super) fn first_attempt(
 }
 
 impl FirstAttempt {
-    pub(super) fn is_repeated_by(&self, request: Option<Idempotency>) -> bool {
-        request.is_some_and(|request| request.digest == self.digest)
-    }
-
     /// The reply that the caller has already earned for a deletion. The object is no longer there to
     /// authorize the retry with.
-    pub(super) fn deletion(&self, endpoint: &Info) -> Option<Result<Reply, ApiError>> {
+    fn deletion(&self, endpoint: &Info) -> Option<Result<Reply, ApiError>> {
         let revision = self.revision;
         if endpoint.method != Method::Delete {
             return None;
@@ -80,7 +102,7 @@ impl FirstAttempt {
     }
 
     /// Replaces the name in the path with the ID of the object that had it at the first attempt.
-    pub(super) fn follow_rename(&self, endpoint: &Info, path: &mut [(String, String)]) {
+    fn follow_rename(&self, endpoint: &Info, path: &mut [(String, String)]) {
         let can_rename = endpoint.path.ends_with('}') || endpoint.path.ends_with("/name");
         if let ([(_, reference)], Some(id), true) = (path, self.outcome.object, can_rename) {
             *reference = id.to_string();

@@ -38,7 +38,8 @@ impl Call {
 
     /// Completes when `ends` holds for the caller's current rights, checked at every revision.
     pub(super) fn until(&self, ends: impl Fn(&State, &Rights) -> bool + Send + 'static) -> Revoked {
-        let (cluster, caller) = (self.context.cluster.clone(), self.caller.clone());
+        let cluster = self.context.installed().map(|it| it.cluster.clone());
+        let caller = self.caller.clone();
         // A request that another host has forwarded carries no secret.
         let secret = self
             .presented_hash()

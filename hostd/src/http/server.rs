@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::routes;
 use super::tls::{TlsError, TlsIdentity};
-use crate::auth::{Caller, From};
+use crate::auth::{Caller, Origin};
 
 /// What to serve on.
 pub struct ServerConfig {
@@ -36,7 +36,7 @@ pub struct ServerConfig {
 pub(crate) fn client_as(
     context: &Arc<Context>,
     caller: Caller,
-    from: From,
+    from: Origin,
     shutdown: CancellationToken,
 ) -> Client {
     let router = routes::router(context.clone(), shutdown.clone()).layer(axum::Extension(caller));
@@ -62,7 +62,7 @@ pub async fn serve(config: ServerConfig) -> Result<(), TlsError> {
     let server = Server::new(router, limits, context.metrics.clone(), shutdown);
     if let (Some(listener), Some(tls)) = (tls_listener, tls) {
         let acceptor = TlsAcceptor::from(tls.server_config()?);
-        let who = |address, _: &ServerConnection| Some(From::Address(address));
+        let who = |address, _: &ServerConnection| Some(Origin::Address(address));
         server.accept_tls(listener, acceptor, Arc::new(who));
     }
     if let Some(listener) = unix_listener {

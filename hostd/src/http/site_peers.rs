@@ -24,11 +24,11 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::context::Context;
-use super::dispatch::{bearer, finish, origin, refuse, whole};
+use super::dispatch::{add_common_headers, bearer, origin, refuse, typed_response};
 use super::error::{bad_request, internal, not_found};
-use crate::auth::{Caller, From, audit, token};
+use crate::auth::{Caller, Origin, audit, token};
 use crate::protection::sites::{
-    ADDRESS_PATH, PAIR_PATH, PAIRING_BYTES_MAX, REPOSITORY_PATH, STATUS_PATH, SiteServer,
+    ADDRESS_PATH, PAIR_PATH, PAIRING_BYTES_MAX, REPOSITORY_PATH, STATUS_PATH,
 };
 
 pub(super) const HTTPS_PORT: u16 = 443;
@@ -59,13 +59,6 @@ pub(super) fn router(context: Arc<Context>) -> Router {
         .route(ADDRESS_PATH, get(handler))
 }
 
-pub(super) fn server(context: &Context) -> Result<&SiteServer, ApiError> {
-    context.services.sites.as_deref().ok_or_else(|| {
-        let message = "this host does not run site replication";
-        ApiError::new(ErrorCode::NotImplemented, message, "use an installed host")
-    })
-}
-
 /// This host's API address as `HOST:PORT`.
 pub(super) async fn own_address(context: &Context) -> Result<String, ApiError> {
     let system = context.system.system().await?;
@@ -78,7 +71,7 @@ pub(super) async fn own_address(context: &Context) -> Result<String, ApiError> {
 }
 
 pub(super) fn own_fingerprint(context: &Context) -> Result<String, ApiError> {
-    Ok(server(context)?.backups.tls.fingerprint().to_string())
+    Ok(context.services()?.tls.fingerprint().to_string())
 }
 
 /// What the other site needs to reach this one, with a new token.
@@ -107,7 +100,7 @@ async fn answer(context: Arc<Context>, request: Request<Body>) -> Response {
     let (parts, body) = request.into_parts();
     match dispatch(&context, id, &parts, body).await {
         Ok(mut response) => {
-            finish(&mut response, id);
+            add_common_headers(&mut response, id);
             response
         }
         Err(error) => {
@@ -137,9 +130,10 @@ async fn dispatch(
         )
     };
     match (parts.uri.path(), authenticate(context, parts)) {
-        (ADDRESS_PATH, _) if matches!(from, From::Peer(_)) => {
-            Ok(whole("text/plain", own_address(context).await?.into()))
-        }
+        (ADDRESS_PATH, _) if matches!(from, Origin::Peer(_)) => Ok(typed_response(
+            "text/plain",
+            own_address(context).await?.into(),
+        )),
         (PAIR_PATH, Some((site, Credential::PairingCode))) => {
             pair(context, site, from, id, body).await
         }
@@ -180,7 +174,7 @@ fn authenticate(context: &Context, parts: &Parts) -> Option<(SiteId, Credential)
 async fn pair(
     context: &Context,
     site: SiteId,
-    from: From,
+    from: Origin,
     id: RequestId,
     body: Body,
 ) -> Result<Response, ApiError> {
@@ -211,7 +205,7 @@ async fn pair(
     Box::pin(cluster.propose(meta, Command::Site { change })).await?;
     context.auth.throttle.succeeded(from.address(), PAIRING);
     info!(%site, %from, "site paired");
-    Ok(whole("application/json", encode(&own)?.into()))
+    Ok(typed_response("application/json", encode(&own)?.into()))
 }
 
 async fn status(context: &Context, site: SiteId, parts: &Parts) -> Result<Response, ApiError> {
@@ -225,7 +219,7 @@ async fn status(context: &Context, site: SiteId, parts: &Parts) -> Result<Respon
     let json = encode(&status.ok_or_else(|| not_found("site", site))?)?;
     let tag = HeaderValue::from_str(&format!("\"{}\"", token::hex(&Sha256::digest(&json))));
     let tag = tag.expect("hexadecimal digits are valid in a header");
-    let mut response = whole("application/json", json.into());
+    let mut response = typed_response("application/json", json.into());
     if parts.headers.get(header::IF_NONE_MATCH) == Some(&tag) {
         response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -254,7 +248,13 @@ async fn repository(
         return forward(context, host, parts, body).await;
     }
     let (is_local, method) = (credential == Credential::LocalHost, parts.method.clone());
-    Box::pin(server(context)?.serve(site, is_local, method, name.to_owned(), body)).await
+    Box::pin(
+        context
+            .services()?
+            .sites
+            .serve(site, is_local, method, name.to_owned(), body),
+    )
+    .await
 }
 
 /// Streams a request to the host that has the repository, which checks the token again.
@@ -264,7 +264,7 @@ async fn forward(
     parts: &Parts,
     body: Body,
 ) -> Result<Response, ApiError> {
-    if matches!(origin(&parts.extensions), From::Peer(_)) {
+    if matches!(origin(&parts.extensions), Origin::Peer(_)) {
         return Err(unavailable("the repository is on another host"));
     }
     let mut request = Request::builder()
@@ -280,7 +280,7 @@ async fn forward(
     };
     let request =
         (request.body(body)).map_err(|error| internal("could not forward the request", &error))?;
-    let others = &server(context)?.backups.others;
+    let others = &context.services()?.others;
     let reply = others.send(host, request).await.map_err(|cause| {
         warn!(%host, cause, "could not forward a site's request");
         unavailable("the host that stores the recovery points is unreachable")

@@ -9,12 +9,12 @@ use api::{ApiError, ErrorCode};
 use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
+use hostd_vms::VmProcesses;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
 use super::call::{Call, Reply};
-use super::context::Context;
 use super::error::{bad_request, internal, not_found};
 use super::revocation::Revoked;
 
@@ -62,7 +62,7 @@ pub(super) async fn vm_port(call: Call) -> Result<Reply, ApiError> {
 async fn open(mut call: Call, line: Line) -> Result<Reply, ApiError> {
     let (vm, name, stream) = connect(&call, line).await?;
     call.note(&name, "ok").await?;
-    let place = (Arc::clone(&call.context), vm);
+    let place = (call.services()?.vms.clone(), vm);
     let Some(upgrade) = call.upgrade.take() else {
         return Err(internal(
             "could not upgrade the connection to a WebSocket",
@@ -104,7 +104,7 @@ pub(super) async fn connect(
             format!("stop the VM, set `\"{device}\": true`, and start it again"),
         ));
     }
-    let stream = reach(call, vm, line).await;
+    let stream = reach(&*call.services()?.vms, vm, line).await;
     let stream = stream.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ApiError::new(
             ErrorCode::WrongPhase,
@@ -128,11 +128,11 @@ pub(super) async fn connect(
     Ok((vm, name, stream))
 }
 
-async fn reach(call: &Call, vm: VmId, line: Line) -> io::Result<UnixStream> {
+async fn reach(vms: &dyn VmProcesses, vm: VmId, line: Line) -> io::Result<UnixStream> {
     match line {
-        Line::Serial => call.context.vms.connect(vm).await,
-        Line::Display => call.context.vms.display(vm).await,
-        Line::Port(port) => call.context.vms.port(vm, port).await,
+        Line::Serial => vms.connect(vm).await,
+        Line::Display => vms.display(vm).await,
+        Line::Port(port) => vms.port(vm, port).await,
     }
 }
 
@@ -149,7 +149,7 @@ async fn carry(
     socket: WebSocket,
     mut stream: UnixStream,
     line: Line,
-    (context, vm): (Arc<Context>, VmId),
+    (vms, vm): (Arc<dyn VmProcesses>, VmId),
     mut revoked: Revoked,
     shutdown: CancellationToken,
 ) -> Result<(), axum::Error> {
@@ -203,7 +203,7 @@ async fn carry(
         let next = match ended? {
             End::Process if line == Line::Serial => {
                 tokio::time::sleep(AGAIN_AFTER).await;
-                context.vms.connect(vm).await.ok()
+                vms.connect(vm).await.ok()
             }
             End::Process | End::Client => None,
         };

@@ -18,7 +18,7 @@ impl Call {
         state.subject(match self.admission.resource {
             Resource::Object(_, id) => id,
             Resource::Project(_) => return None,
-            _ if self.endpoint.path.starts_with("/system/") => self.context.host?.0,
+            _ if self.endpoint.path.starts_with("/system/") => self.context.installed()?.host.0,
             Resource::Cluster | Resource::Anywhere => self.cluster_object(state)?,
         })
     }

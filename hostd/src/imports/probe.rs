@@ -141,7 +141,7 @@ impl Failure {
     /// Whether `/folder` does not serve a file, as opposed to a lock, a privilege or an outage.
     pub(super) fn is_unserved(&self) -> bool {
         match self {
-            Self::Server(Error::NotFound(_) | Error::Protocol(_)) => true,
+            Self::Server(Error::NotFound(_) | Error::Protocol(_) | Error::Transfer { .. }) => true,
             Self::Server(error @ Error::Status { .. }) => !error.is_temporary(),
             _ => false,
         }
@@ -216,12 +216,10 @@ fn privileges_on(entity: Entity) -> Vec<Privilege> {
 }
 
 fn without_names(error: &Error) -> String {
-    // The client puts the name of a file or method before the cause.
-    let last = |text: &str| text.rsplit(": ").next().unwrap_or_default().to_owned();
     match error {
         Error::AddressRefused { .. } => "the address is not allowed for downloads".to_owned(),
-        Error::Unreachable { cause, .. } => format!("the connection failed: {}", last(cause)),
-        Error::Tls(cause) if cause.contains("thumbprint") => {
+        Error::Unreachable { cause, .. } => format!("the connection failed: {cause}"),
+        Error::Thumbprint(_) => {
             "vCenter has no matching thumbprint for the host's certificate".to_owned()
         }
         Error::CertificateChanged { .. } => "the server's certificate has changed".to_owned(),
@@ -233,7 +231,9 @@ fn without_names(error: &Error) -> String {
         Error::Busy(_) => "the server is busy".to_owned(),
         Error::Fault { kind, .. } => format!("the server reported {kind}"),
         Error::Status { status, .. } => format!("the server answered with HTTP status {status}"),
-        Error::Protocol(cause) => format!("the server's reply is not valid: {}", last(cause)),
+        Error::Protocol(cause) | Error::Transfer { cause, .. } => {
+            format!("the server's reply is not valid: {cause}")
+        }
         Error::Url(_)
         | Error::Tls(_)
         | Error::NotAuthenticated

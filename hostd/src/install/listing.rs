@@ -12,12 +12,15 @@ use crate::host::{Roots, discover, inventory, probe};
 pub(super) struct Listing {
     /// The devices, the unresponsive ones, and whether an install had failed.
     inputs: (Vec<Block>, Vec<String>, bool),
-    disks: Vec<DiskInfo>,
+    disks: Disks,
 }
+
+/// All disks, and the names of those that belong to a firmware RAID.
+type Disks = (Vec<DiskInfo>, Vec<String>);
 
 impl Listing {
     /// Reads the disks only if something has changed.
-    pub(super) fn get(&mut self, roots: &Roots, has_failed: bool) -> Vec<DiskInfo> {
+    pub(super) fn get(&mut self, roots: &Roots, has_failed: bool) -> Disks {
         let inputs = (blocks::all(roots), probe::unresponsive(roots), has_failed);
         if inputs != self.inputs {
             self.disks = read(roots, inputs.0.clone());
@@ -27,7 +30,7 @@ impl Listing {
     }
 }
 
-fn read(roots: &Roots, mut disks: Vec<Block>) -> Vec<DiskInfo> {
+fn read(roots: &Roots, mut disks: Vec<Block>) -> Disks {
     disks.retain(Block::is_disk);
     let (contents, volumes) = (Content::of_each(&disks), probe::possible_media(roots));
     let mut rows: Vec<(&Block, Content, DiskInfo)> = Vec::new();
@@ -48,5 +51,7 @@ fn read(roots: &Roots, mut disks: Vec<Block>) -> Vec<DiskInfo> {
         }
         rows.push((disk, content, info));
     }
-    rows.into_iter().map(|(.., info)| info).collect()
+    let members = (rows.iter()).filter(|row| matches!(row.1, Content::FirmwareRaid { .. }));
+    let members = members.map(|row| row.2.name.clone()).collect();
+    (rows.into_iter().map(|(.., info)| info).collect(), members)
 }

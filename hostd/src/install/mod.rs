@@ -156,9 +156,11 @@ impl Installer {
         let disks = spawn_blocking(move || {
             hostd_sys::lock(&inner.listing).get(&inner.environment.roots, has_failed)
         });
+        let (disks, firmware_raid_disks) = disks.await.unwrap_or_default();
         InstallStatus {
             version: self.inner.environment.version.clone(),
-            disks: disks.await.unwrap_or_default(),
+            disks,
+            firmware_raid_disks,
             phase: self.inner.phase.borrow().clone(),
             uefi: bootable::is_uefi(&self.inner.environment.roots),
             awaits_seed: self.inner.awaits_seed.load(Ordering::SeqCst),

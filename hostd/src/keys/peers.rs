@@ -73,12 +73,12 @@ impl Keys {
 /// Keys on the key server are withheld, so that the server decides who gets them.
 async fn secret(
     extract::State(keys): extract::State<Arc<Keys>>,
-    Extension(from): Extension<origin::From>,
+    Extension(from): Extension<origin::Origin>,
     extract::Path(name): extract::Path<String>,
 ) -> Result<Vec<u8>, StatusCode> {
     let is_allowed = |state: &State| {
         let mut hosts = state.compute_hosts();
-        hosts.any(|it| from == origin::From::Peer(it.id))
+        hosts.any(|it| from == origin::Origin::Peer(it.id))
     };
     if !keys.cluster.read(is_allowed) {
         return Err(StatusCode::FORBIDDEN);

@@ -317,6 +317,7 @@ mod tests {
             passphrase: api::users::Secret(String::new()),
             started_at: hours(0),
             created_at: hours(0),
+            spared_until: std::collections::BTreeMap::new(),
         };
         schedule.status.saved_at = Some(hours(100));
         let raised = [50, 125, 126].map(|now| outdated(&schedule, hours(now)).is_some());

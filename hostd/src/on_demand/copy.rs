@@ -29,7 +29,6 @@ use super::source::{Difference, SourceError};
 use super::stopped::{StoppedCopy, copy_failed, extend, no_space};
 use super::{Copies, is_copied_on, refresh, socket};
 use crate::reconcile::Agreed;
-use crate::storage::Volumes;
 use crate::storage::pools::GrowingDisk;
 use crate::vms::copies::copy_id;
 use crate::vms::plan::planned_disk;
@@ -370,7 +369,7 @@ impl<A: Agreed, L: Launcher> Task<A, L> {
             let created = PresenceMap::create_partial(file, copy_id(volume), size_bytes, absent);
             created.map_err(|error| std::io::Error::other(chain(&error)))
         };
-        volumes.create_presence_map_of(vm, self.key, format).await?;
+        volumes.create_presence_map(vm, self.key, format).await?;
         self.report(CopyReport::MapCreated).await;
         Ok(())
     }

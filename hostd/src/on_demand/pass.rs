@@ -23,7 +23,6 @@ use super::source::{PassError, PassReader, PassRequest, SourceError, Sources};
 use super::stopped::{copy_failed, extend, no_space, renew};
 use super::volume_writer::{Request, VolumeWriter};
 use crate::reconcile::Agreed;
-use crate::storage::Volumes;
 use crate::storage::pools::{GrowingDisk, HostVolumes};
 use crate::storage::remote::{Batch, Run};
 use crate::vms::PlannedDisk;

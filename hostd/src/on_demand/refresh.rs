@@ -14,7 +14,6 @@ use vmm::disk::on_demand::{MapError, PresenceMap};
 use super::source::{Difference, Sources};
 use super::stopped::copy_failed;
 use crate::reconcile::disks::unlocked;
-use crate::storage::Volumes;
 use crate::storage::pools::HostVolumes;
 use crate::vms::copies::copy_id;
 
@@ -52,7 +51,7 @@ pub(super) async fn difference(
 /// The absent blocks of an interrupted copy, which may hold anything. The map's lock ensures that
 /// its copier has ended.
 async fn absent(volumes: &HostVolumes, vm: VmId, key: CopyKey) -> Result<Difference, Fault> {
-    let Some(file) = unlocked(|| volumes.presence_map_of(vm, key)).await? else {
+    let Some(file) = unlocked(|| volumes.presence_map(vm, key)).await? else {
         let cause = "the presence map of the previous copy is missing";
         return Ok(Difference::Unknown(cause.to_owned()));
     };

@@ -17,8 +17,8 @@ use vmm::disk::qcow2::Format;
 use vmm::disk::{Access, DiskBackend, encrypted, open_as};
 use vmm::lease::Lease;
 
-use crate::storage::pools::{GrowingDisk, HostVolumes, Pools};
-use crate::storage::{Attachment, Volumes};
+use crate::storage::Attachment;
+use crate::storage::pools::{GrowingDisk, HostVolumes};
 use crate::vms::copies::{copy_id, map_lost};
 use crate::vms::{PlannedDisk, fault};
 
@@ -81,7 +81,7 @@ impl StoppedCopy {
     ) -> Result<Self, Fault> {
         let volume = disk.volume;
         let files = volumes.attach_disk(disk.layers(), false).await?;
-        let map = volumes.presence_map_of(vm, key).await?;
+        let map = volumes.presence_map(vm, key).await?;
         let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
         let started = spawn_blocking(move || {
             let map = PresenceMap::open(map, copy_id(volume)).map_err(|error| match error {

@@ -6,9 +6,9 @@ use hostd_state::{Fault, State};
 use tracing::warn;
 
 use super::Agreed;
-use crate::storage::Volumes;
-use crate::storage::checkpoints::{CheckpointStore, LockedStore, Logs, Stamp};
+use crate::storage::checkpoints::{LockedStore, Logs, Stamp};
 use crate::storage::error::StorageError;
+use crate::storage::pools::HostVolumes;
 use crate::vms::plan::disk_id;
 use crate::vms::{Launcher, OpenedVm, Phase, VmPlan, VmRequest, VmResponse};
 
@@ -17,13 +17,11 @@ use crate::vms::{Launcher, OpenedVm, Phase, VmPlan, VmRequest, VmResponse};
 pub(crate) async fn keep(
     agreed: &impl Agreed,
     launcher: &impl Launcher,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     (vm, generation): (VmId, u64),
 ) {
     let logs = launcher.request(vm, VmRequest::Checkpoints).await;
-    let (Some(store), Ok(VmResponse::Checkpoints(Some(mut closed)))) =
-        (volumes.checkpoints(), logs)
-    else {
+    let Ok(VmResponse::Checkpoints(Some(mut closed))) = logs else {
         return;
     };
     let stamp = agreed.read(|state| stamp_of_run(state, vm, generation));
@@ -36,7 +34,7 @@ pub(crate) async fn keep(
     }
     let log = |volume| Some((volume, closed.remove(&disk_id(volume))?));
     let logs: Logs = stamp.volumes().filter_map(log).collect();
-    if let Err(fault) = with(store, move |store| store.save(vm, stamp, logs)).await {
+    if let Err(fault) = with(volumes, move |store| store.save(vm, stamp, logs)).await {
         warn!(%vm, cause = fault.cause, "could not save a VM's checkpoints; its next backup reads everything");
     }
 }
@@ -44,17 +42,14 @@ pub(crate) async fn keep(
 /// Moves the stored logs into `opened`, if the VM's previous run left them.
 pub(super) async fn take(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     plan: &VmPlan,
     mut opened: OpenedVm,
 ) -> Result<OpenedVm, Fault> {
-    let Some(store) = volumes.checkpoints() else {
-        return Ok(opened);
-    };
     let vm = plan.vm;
     let stamp = agreed.read(|state| stamp_of_run(state, vm, plan.generation));
     let ids: Vec<_> = plan.disks.iter().map(|disk| disk.volume).collect();
-    with(store, move |store| {
+    with(volumes, move |store| {
         if let Some(mut stamp) = stamp {
             stamp.generation = stamp.generation.saturating_sub(1);
             let tops = opened.disks.iter().map(|disk| &disk.volume);
@@ -70,11 +65,8 @@ pub(super) async fn take(
 }
 
 /// Removes the logs of a deleted VM.
-pub(super) async fn remove(volumes: &impl Volumes, vm: VmId) -> Result<(), Fault> {
-    match volumes.checkpoints() {
-        Some(store) => with(store, move |store| store.remove(vm)).await,
-        None => Ok(()),
-    }
+pub(super) async fn remove(volumes: &HostVolumes, vm: VmId) -> Result<(), Fault> {
+    with(volumes, move |store| store.remove(vm)).await
 }
 
 fn stamp_of_run(state: &State, vm: VmId, generation: u64) -> Option<Stamp> {
@@ -84,9 +76,10 @@ fn stamp_of_run(state: &State, vm: VmId, generation: u64) -> Option<Stamp> {
 }
 
 async fn with<T: Send + 'static>(
-    store: CheckpointStore,
+    volumes: &HostVolumes,
     work: impl FnOnce(LockedStore<'_>) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Fault> {
+    let store = volumes.checkpoint_store().clone();
     let done = hostd_sys::tasks::spawn_blocking(move || work(store.lock())).await;
     Ok(done.unwrap_or(Err(StorageError::Worker))?)
 }

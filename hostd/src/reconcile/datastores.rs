@@ -9,7 +9,6 @@ use hostd_state::{Command, State, VmReport};
 use tracing::warn;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, LocalVm};
 

@@ -11,7 +11,7 @@ use hostd_state::Fault;
 use hostd_state::transitions::volumes::refresh::CopyKey;
 
 use super::Agreed;
-use crate::storage::Volumes;
+use crate::storage::pools::HostVolumes;
 use crate::vms::copies::map_lost;
 use crate::vms::plan::PlannedDisk;
 use crate::vms::{OpenedDisk, PlugOrder, VmPlan};
@@ -21,7 +21,7 @@ const LOCK_TRIES: u32 = 20;
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Opens the file that is written to, those that it lies on, and what a linked clone reads of its image.
-pub(super) async fn open(volumes: &impl Volumes, disk: &PlannedDisk) -> Result<OpenedDisk, Fault> {
+pub(super) async fn open(volumes: &HostVolumes, disk: &PlannedDisk) -> Result<OpenedDisk, Fault> {
     let attach = || volumes.attach_disk(disk.layers(), disk.read_only);
     Ok(unlocked(attach).await?.into())
 }
@@ -29,7 +29,7 @@ pub(super) async fn open(volumes: &impl Volumes, disk: &PlannedDisk) -> Result<O
 /// Like [`open`]. The copy writes to an incomplete volume even if the guest may only read it.
 async fn open_for_process(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     disk: &PlannedDisk,
 ) -> Result<OpenedDisk, Fault> {
     let disk = PlannedDisk {
@@ -43,7 +43,7 @@ async fn open_for_process(
 /// ended, so that no lock outlasts a failure.
 pub(super) async fn open_together(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     disks: &[PlannedDisk],
 ) -> Result<Vec<OpenedDisk>, Fault> {
     let mut attempts = Vec::new();
@@ -65,7 +65,7 @@ fn copy_key(agreed: &impl Agreed, volume: VolumeId) -> Option<CopyKey> {
 /// The order that gives a running VM a disk, with its presence map if it is incomplete.
 pub(super) async fn plug_order(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     vm: VmId,
     disk: PlannedDisk,
 ) -> Result<PlugOrder, Fault> {
@@ -74,7 +74,7 @@ pub(super) async fn plug_order(
     let Some(copy) = copy_key(agreed, volume) else {
         return Ok(PlugOrder::AddDisk(disk, opened));
     };
-    let map = unlocked(|| volumes.presence_map_of(vm, copy)).await?;
+    let map = unlocked(|| volumes.presence_map(vm, copy)).await?;
     let map = map.ok_or_else(|| map_lost(volume, "it is missing"))?;
     Ok(PlugOrder::AddIncompleteDisk(disk, opened, map))
 }
@@ -82,7 +82,7 @@ pub(super) async fn plug_order(
 /// Opens the presence maps of a VM's incomplete volumes. The volumes must be locked already.
 pub(super) async fn presence_maps(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     plan: &VmPlan,
 ) -> Result<BTreeMap<VolumeId, File>, Fault> {
     let mut maps = BTreeMap::new();
@@ -90,7 +90,7 @@ pub(super) async fn presence_maps(
         let Some(copy) = copy_key(agreed, volume) else {
             continue;
         };
-        match unlocked(|| volumes.presence_map_of(plan.vm, copy)).await? {
+        match unlocked(|| volumes.presence_map(plan.vm, copy)).await? {
             Some(map) => drop(maps.insert(volume, map)),
             None if copy_key(agreed, volume).is_some() => {
                 return Err(map_lost(volume, "it is missing"));

@@ -17,10 +17,10 @@ use hostd_sys::{background, lock};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
-use vmm::disk::moving::NOT_EXTENDED;
+use vmm::disk::moving::MoveError;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::pools::{GrowingDisk, Pools};
+use crate::storage::pools::GrowingDisk;
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmNotice, VmRequest, VmResponse};
 
@@ -31,11 +31,11 @@ const RETRY: Duration = Duration::from_secs(2);
 /// A longer pause is reported even if no extension has failed.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The fault code of a move or merge that the VM process has given up with `cause`.
-pub(super) fn failure_code(cause: &str, otherwise: FaultCode) -> FaultCode {
-    match cause.contains(NOT_EXTENDED) {
-        true => FaultCode::NoSpace,
-        false => otherwise,
+/// The fault code of a move or merge that the VM process has aborted.
+pub(super) fn failure_code(error: &MoveError, otherwise: FaultCode) -> FaultCode {
+    match error {
+        MoveError::NotExtended => FaultCode::NoSpace,
+        MoveError::Other(_) => otherwise,
     }
 }
 

@@ -15,7 +15,6 @@ use tracing::warn;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::passes;
-use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
 
 /// The pause after a failure that needs an administrator. The old label still opens meanwhile.

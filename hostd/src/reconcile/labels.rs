@@ -14,7 +14,6 @@ use hostd_state::records::volumes::moves::MoveStage;
 use tracing::warn;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
 
 const RETRY: Duration = Duration::from_secs(2);

@@ -13,7 +13,6 @@ use tracing::warn;
 use vmm::lease::now_ms;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::Volumes;
 use crate::vms::BackendTypes;
 use crate::vms::leases::extended;
 use crate::vms::{Launcher, LocalVm, Phase, VmRequest};

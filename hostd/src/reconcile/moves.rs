@@ -31,9 +31,9 @@ use vmm::disk::moving::MoveStep;
 use super::{Agreed, HostBackends, Reconciler, RoundError, overlapping};
 use crate::storage::driver::DriverError;
 use crate::storage::moves::{Leftover, MovePlan, Rekey};
-use crate::storage::pools::Pools;
+use crate::storage::passes;
+use crate::storage::pools::HostVolumes;
 use crate::storage::transfer::{VmFiles, VmFilesPart, VolumeFiles};
-use crate::storage::{Volumes, passes};
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, Phase, VmRequest, fault};
 
@@ -131,7 +131,7 @@ fn superseded() -> Fault {
 /// Tells a VM's process which parts of a block volume its next mirror can skip.
 pub(super) async fn scan_source(
     launcher: &impl Launcher,
-    pools: &impl Pools,
+    pools: &HostVolumes,
     vm: VmId,
     volume: VolumeId,
 ) {
@@ -444,11 +444,10 @@ impl<A: Agreed, B: BackendTypes> MoveReconciler<A, B> {
                 Err(fault) if fault.code == FaultCode::VmSilent => Default::default(),
                 response => response?.move_status()?,
             };
-            if let Some(cause) = status.error {
-                let cause = format!("could not mirror the volume: {cause}");
+            if let Some(error) = status.error {
                 return Err(fault(
-                    super::extension::failure_code(&cause, FaultCode::MoveFailed),
-                    cause,
+                    super::extension::failure_code(&error, FaultCode::MoveFailed),
+                    format!("could not mirror the volume: {error}"),
                     "check both pools, then repeat the move",
                 ));
             }

@@ -10,8 +10,7 @@ use hostd_state::records::intents::Obsolete;
 use tracing::{info, warn};
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::Overlays;
-use crate::storage::{Overlay, Volumes, passes};
+use crate::storage::{Overlay, passes};
 use crate::vms::BackendTypes;
 
 const RETRY: Duration = Duration::from_secs(1);

@@ -21,7 +21,6 @@ use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::counter::CounterPlan;
 use crate::storage::passes;
-use crate::storage::pools::Pools;
 use crate::storage::shared::PoolPlan;
 use crate::vms::BackendTypes;
 use crate::vms::Launcher;
@@ -259,7 +258,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
             }
             Step::GiveUp(pool, _) if self.agreed.read(|it| it.delays_deletion(pool.0)) => {}
             Step::GiveUp(pool, asked) => {
-                match self.backends.volumes.give_up_pool(pool).await {
+                match self.backends.volumes.disconnect_pool(pool).await {
                     Err(fault) if passes(&fault) => return Ok(()),
                     result => result?,
                 }

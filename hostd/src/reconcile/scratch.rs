@@ -15,7 +15,6 @@ use super::HostBackends;
 use crate::cluster::Cluster;
 use crate::loops::Pacer;
 use crate::storage::passes;
-use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
 
 /// Sweeps this host's pools. That is rare, because it lists them, and a clone only wastes space.

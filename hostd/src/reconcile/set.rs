@@ -19,7 +19,6 @@ use crate::cluster::Cluster;
 use crate::loops::table::{self, Place, Row};
 use crate::loops::{Driver, Pacer};
 use crate::peers::Peers;
-use crate::storage::pools::Pools as _;
 use crate::vms::Launcher as _;
 
 /// A reconciler without its type.

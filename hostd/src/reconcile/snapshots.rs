@@ -19,8 +19,7 @@ use hostd_state::{Command, Fault, Report, State, VmRecord};
 use tracing::{info, warn};
 
 use super::{Agreed, HostBackends, Reconciler, RoundError, overlapping};
-use crate::storage::Overlays;
-use crate::storage::{Overlay, Volumes, passes};
+use crate::storage::{Overlay, passes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::disk_id;
 use crate::vms::{Launcher, NewOverlay, Phase, VmRequest, fault};

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::pools::Pools;
+use crate::storage::pools::HostVolumes;
 use crate::vms::BackendTypes;
 
 /// How often a folder is measured.
@@ -103,7 +103,7 @@ fn changed_volumes(
 /// Gives the files of a storage the overcommit limit that the replicated state has.
 pub(super) async fn apply_overcommit(
     agreed: &impl Agreed,
-    pools: &impl Pools,
+    pools: &HostVolumes,
     storage: Storage,
 ) -> Result<(), Fault> {
     match agreed.read(|state| state.overcommit_percent(storage)) {
@@ -163,7 +163,7 @@ impl<A: Agreed, B: BackendTypes> SpaceReconciler<A, B> {
 /// Reports the UEFI variables and TPM states that a storage has, but their VMs do not use.
 pub(super) async fn find_stray_states(
     agreed: &impl Agreed,
-    pools: &impl Pools,
+    pools: &HostVolumes,
     storage: Storage,
 ) -> Result<(), RoundError> {
     let pool = storage.pool();

@@ -15,7 +15,6 @@ use tracing::{info, warn};
 use super::space::find_stray_states;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::passes;
-use crate::storage::pools::Pools;
 use crate::vms::BackendTypes;
 
 const RETRY: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use tracing::warn;
 
 use super::vms::VmLoop;
 use super::{Agreed, RoundError};
-use crate::storage::Volumes;
+use crate::storage::pools::HostVolumes;
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmNotice};
 
@@ -52,7 +52,7 @@ impl<A: Agreed, B: BackendTypes> VmLoop<A, B> {
 
 /// Asks a VM's process to write its state and exit.
 async fn save(
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     launcher: &impl Launcher,
     (vm, generation): (VmId, u64),
 ) -> Result<(), Fault> {

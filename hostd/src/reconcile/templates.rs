@@ -27,7 +27,8 @@ use super::disks::{self, unlocked};
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
 use crate::storage::capture::{Format, OpenDisk};
 use crate::storage::driver::DriverError;
-use crate::storage::{Images, Volumes, passes};
+use crate::storage::pools::HostVolumes;
+use crate::storage::{Images, passes};
 use crate::vms::BackendTypes;
 use crate::vms::{PlannedDisk, fault, plan};
 
@@ -180,7 +181,7 @@ impl<A: Agreed, B: BackendTypes> TemplateReconciler<A, B> {
 /// cannot start before the volume exists, so an interrupted write is simply repeated.
 pub(super) async fn seed_variables(
     agreed: &impl Agreed,
-    volumes: &impl Volumes,
+    volumes: &HostVolumes,
     volume: VolumeId,
 ) -> Result<(), Fault> {
     let initial = agreed.read(|state| {

@@ -13,7 +13,7 @@ use hostd_state::{Command, State, VmRecord};
 use tracing::{info, warn};
 
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::{Volumes, passes};
+use crate::storage::passes;
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmNotice};
 

@@ -27,8 +27,7 @@ use super::disks::{self, unlocked};
 use super::{Agreed, HostBackends, RoundError, checkpoints};
 use crate::network::Links;
 use crate::report::chain;
-use crate::storage::Overlays;
-use crate::storage::{FirmwareFiles, Images, Volumes, passes};
+use crate::storage::{FirmwareFiles, Images, passes};
 use crate::vms::BackendTypes;
 use crate::vms::plan::{PlannedBoot, PlannedDisk, PlannedNic};
 use crate::vms::{

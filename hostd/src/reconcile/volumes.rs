@@ -20,8 +20,7 @@ use tracing::{debug, info, warn};
 
 use super::settled::Settled;
 use super::{Agreed, HostBackends, IDLE, Reconciler, RoundError};
-use crate::storage::pools::Pools;
-use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, Volumes, passes};
+use crate::storage::{CopyPlan, Progress, Source, Stored, VolumePlan, passes};
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmRequest, fault};
 

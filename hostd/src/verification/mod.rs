@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::auth::{Caller, From};
+use crate::auth::{Caller, Origin};
 use crate::cluster::{Cluster, ProposeError};
 use crate::loops::Pacer;
 use crate::workers::Workers;
@@ -33,7 +33,7 @@ pub(crate) struct Verifier {
     pub(crate) cluster: Cluster,
     pub(crate) host: HostId,
     /// Makes a client of this host's API that acts for a caller.
-    pub(crate) connect: Arc<dyn Fn(Caller, From) -> Client + Send + Sync>,
+    pub(crate) connect: Arc<dyn Fn(Caller, Origin) -> Client + Send + Sync>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Verifier {
     }
 
     fn client(&self, caller: Caller) -> Client {
-        (self.connect)(caller, From::Peer(self.host))
+        (self.connect)(caller, Origin::Peer(self.host))
     }
 
     /// Repeats a report until the cluster decides on it, and returns whether it was accepted.

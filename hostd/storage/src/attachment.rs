@@ -4,13 +4,8 @@ use std::fs::File;
 use std::io;
 
 use api::ids::{ImageId, VolumeId};
-use hostd_state::Fault;
-use hostd_state::records::encryption::KeyOwner;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use vmm::crypt::Key;
-
-use crate::driver::DriverError;
-use crate::{Overlay, Volumes};
 
 /// The layers that make up a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,35 +29,6 @@ pub struct Attachment {
     pub backing: Vec<File>,
     /// The key of all layers, if the volume is encrypted.
     pub key: Option<Key>,
-}
-
-/// See [`Volumes::attach_disk`].
-pub(crate) async fn open<V: Volumes + ?Sized>(
-    volumes: &V,
-    disk: DiskLayers<'_>,
-    read_only: bool,
-) -> Result<Attachment, Fault> {
-    let volume = disk.volume;
-    // The key comes first, because opening a volume may fence other hosts.
-    let key = volumes.key(KeyOwner::Volume(volume))?;
-    let layer = |number: u32, read_only: bool| async move {
-        let overlay = Overlay { volume, number };
-        match number {
-            0 => volumes.open(volume, read_only).await,
-            _ => volumes.open_overlay(overlay, read_only).await,
-        }
-    };
-    let (head, below) = disk.chain.split_first().unwrap_or((&0, &[]));
-    let (head, mut backing) = (layer(*head, read_only).await?, Vec::new());
-    for number in below {
-        backing.push(layer(*number, true).await?);
-    }
-    if let Some(image) = disk.linked {
-        backing.push(volumes.open_base_of(volume, image).await?);
-    } else if volumes.has_device_layers(volume) {
-        backing.push(empty_base().map_err(DriverError::from)?);
-    }
-    Ok(Attachment { head, backing, key })
 }
 
 /// The raw last layer of a disk whose layer 0 is an image without a backing file. It stays empty.

@@ -35,6 +35,11 @@ pub trait Mounts: Debug + Send + Sync {
     /// Reverses [`Mounts::mount`]. Succeeds if nothing is mounted.
     fn unmount(&self, target: &Path) -> io::Result<()>;
 
+    /// The runtime for calls to mounted pools, if they cannot hang. By default each pool has its own.
+    fn runtime(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
+
     /// The driver of a block pool. Does not block.
     fn driver(
         &self,

@@ -10,7 +10,7 @@ use hostd::storage::convert::Converter;
 use hostd::storage::convert_process::ConvertProcess;
 use hostd::storage::export::{Disk, Job};
 use hostd::storage::file::FileVolumes;
-use hostd::storage::{Progress, Source, VolumePlan, Volumes};
+use hostd::storage::{Progress, Source, VolumePlan};
 use hostd_sys::loops::LoopDevice;
 use vmm::disk::qcow2::Format;
 use vmm::disk::qcow2::merge::Merge;
@@ -29,7 +29,7 @@ async fn an_overlay_is_mapped_in_the_sandbox() {
         root: folder.path().join("convert"),
     });
     let data = folder.path().join("data");
-    let pool = FileVolumes::open_pool(&data).unwrap();
+    let pool = FileVolumes::open_pool(&data).unwrap().standalone();
     let (image, volume) = (ImageId::mint(), VolumeId::mint());
     let mut expected = vec![7; 1 << 20];
     fs::write(data.join(format!("images/{image}")), &expected).unwrap();
@@ -77,7 +77,7 @@ async fn a_block_device_is_exported_without_its_zeroes() {
     fs::write(&backing, &expected).unwrap();
     let device = LoopDevice::over(&fs::File::open(backing).unwrap()).unwrap();
     let (pool, volume) = (
-        FileVolumes::open_pool(folder.path()).unwrap(),
+        FileVolumes::open_pool(folder.path()).unwrap().standalone(),
         VolumeId::mint(),
     );
     let link = folder.path().join(format!("volumes/{volume}.raw"));

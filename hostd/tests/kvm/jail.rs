@@ -30,7 +30,7 @@ use hostd::storage::convert::{Found, Job};
 use hostd::storage::convert_process::ConvertProcess;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
-use hostd::storage::{Images, Overlay, Overlays, Source, VolumePlan, Volumes};
+use hostd::storage::{Images, Overlay, Source, VolumePlan};
 use hostd::vms::VmProcesses;
 use hostd::vms::launch::UID_FIRST;
 use hostd::vms::plan::{Headroom, Linked, PlannedBoot, PlannedDisk, disk_id};
@@ -221,7 +221,9 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     let Some(config) = launch_config(folder.path()) else {
         return;
     };
-    let pool = FileVolumes::open_pool(&folder.path().join("data")).unwrap();
+    let pool = FileVolumes::open_pool(&folder.path().join("data"))
+        .unwrap()
+        .standalone();
     let volume = VolumeId::mint();
     let wanted = VolumePlan::empty(volume, 1 << 20);
     pool.create(wanted, watch::Sender::new(Percent(0)))
@@ -472,7 +474,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     };
     let opened = OpenedDisk {
         volume: pool.open(clone, false).await.unwrap(),
-        below: vec![pool.open_base(image).await.unwrap()],
+        below: vec![pool.open_base_of(clone, image).await.unwrap()],
         key: None,
     };
     let order = PlugOrder::AddDisk(disk, opened);
@@ -488,7 +490,7 @@ async fn a_vm_process_is_walled_in_outlives_its_daemon_and_ends_when_told() {
     let gone = plugged(&supervisors, vm, remove(clone, true)).await;
     assert_eq!(gone, Ok(()));
     pool.remove_base(image).await.unwrap();
-    assert!(pool.open_base(image).await.is_err());
+    assert!(pool.open_base_of(clone, image).await.is_err());
 
     // Nobody else writes to its volume, also when the daemon is gone.
     supervisors.shutdown().await;
@@ -623,7 +625,9 @@ async fn firmware_runs_inside_the_walls_and_its_variables_stay() {
     let Some(config) = launch_config(folder.path()) else {
         return;
     };
-    let pool = FileVolumes::open_pool(&folder.path().join("data")).unwrap();
+    let pool = FileVolumes::open_pool(&folder.path().join("data"))
+        .unwrap()
+        .standalone();
     let plan = VmPlan {
         boot: PlannedBoot::Firmware {
             enroll_certificates: false,

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ids::{HostId, ImageId, PoolId, VmId, VolumeId};
+use api::ids::{HostId, ImageId, VmId, VolumeId};
 use api::units::{Millis, Percent};
 use api::users::Secret;
 use hostd::auth::{HashCost, Passwords, token};
@@ -25,12 +25,11 @@ use hostd::metrics::Metrics;
 use hostd::peers::Peers;
 use hostd::protection::configuration_backup::Backup;
 use hostd::storage::checkpoints::{CheckpointStore, Stamp};
+use hostd::storage::claims::Claims;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::images::FileImages;
 use hostd::storage::keyring::{ClusterKey, Keyring};
-use hostd::storage::pools::{HostVolumes, Places};
-use hostd::storage::shared::Place;
-use hostd::storage::{CopyPlan, Images, Overlays, Volumes};
+use hostd::storage::{CopyPlan, Images};
 use hostd::vms::copies::copy_id;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::apply::{invariants, snapshot};
@@ -345,7 +344,7 @@ async fn every_snapshot_and_linked_clone_keeps_its_data() {
         let images = FileImages::open_store(&fixture.path("data")).unwrap();
         assert_eq!(images.list().await.unwrap()[0].id, image);
         let pool = FileVolumes::open_pool(&fixture.path("data")).unwrap();
-        let pool = pool.with_converter(Arc::new(OpenConverter));
+        let pool = pool.with_converter(Arc::new(OpenConverter)).standalone();
         assert_eq!(pool.list().await.unwrap().len(), 2);
         assert_eq!(pool.overlays().await.unwrap().len(), 2);
         // The image is all ones. Each layer overwrote 64 KiB, given as (offset, byte).
@@ -380,9 +379,10 @@ async fn every_snapshot_and_linked_clone_keeps_its_data() {
 async fn uefi_variables_tpm_state_and_saved_memory_are_found() {
     let fixture = Fixture::unpack(RELEASES[0]);
     let pool = FileVolumes::open_pool(&fixture.path("data")).unwrap();
-    let vm = VmId(Uuid::from_u128(4));
+    let (pool, vm) = (pool.standalone(), VmId(Uuid::from_u128(4)));
     let text = |file: File| std::io::read_to_string(file).unwrap();
-    assert_eq!(pool.claims().await.unwrap(), [(vm, 6)]);
+    let claims = Claims::below(&fixture.path("data"));
+    assert_eq!(claims.list().unwrap(), [(vm, 6)]);
     for (marker, generation) in [("current!", 5), ("snapshot", 7)] {
         if marker == "snapshot" {
             pool.restore_firmware(vm, 1).await.unwrap();
@@ -399,23 +399,6 @@ async fn uefi_variables_tpm_state_and_saved_memory_are_found() {
         );
         let memory = pool.open_state(vm, generation).await.unwrap().unwrap();
         assert_eq!(text(memory), format!("{marker} memory"));
-    }
-}
-
-/// Puts every volume and VM on the host's local storage.
-struct Local;
-
-impl Places for Local {
-    fn of_volume(&self, _: VolumeId) -> Option<PoolId> {
-        None
-    }
-
-    fn of_vm(&self, _: VmId) -> Option<PoolId> {
-        None
-    }
-
-    fn is_here(&self, _: VmId) -> bool {
-        true
     }
 }
 
@@ -439,13 +422,13 @@ async fn an_interrupted_copy_fetches_exactly_the_blocks_that_its_presence_map_la
     let fixture = Fixture::unpack("ea1d05a9");
     let vm = VmId(fixture.id("restored"));
     let volume = VolumeId(fixture.id("incomplete"));
-    let place = Place {
-        data: fixture.path("copy"),
-        host: HostId(fixture.id("host")),
-    };
-    let own = FileVolumes::open_pool(&place.data).unwrap();
-    let volumes = HostVolumes::new(own, place, Arc::new(Local));
-    let map = volumes.presence_map(vm, volume).await.unwrap().unwrap();
+    let own = FileVolumes::open_pool(&fixture.path("copy")).unwrap();
+    let volumes = own.standalone();
+    let map = volumes
+        .presence_map(vm, volume.into())
+        .await
+        .unwrap()
+        .unwrap();
     let map = PresenceMap::open(map, copy_id(volume)).unwrap();
     assert_eq!(map.disk_bytes(), 260 * MIB);
     assert_eq!(map.present_bytes(), 256 * MIB + 2 * BLOCK);

@@ -1,4 +1,4 @@
-//! Reconcilers over a bare state and fake hands: they converge from any start, and twice is once.
+//! Reconcilers over a bare state, real storage and fake VMs: they converge and are idempotent.
 
 mod clone;
 mod firmware;
@@ -15,11 +15,14 @@ mod pools;
 mod rtc;
 mod rush;
 mod snapshots;
+mod storage;
 mod suspended;
 
+use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::storage::{Storage, in_use, skip_second};
 use crate::common::{Alone, host, name};
 use api::FaultCode;
 use api::ids::{HostId, ImageId, NetworkId, TaskId, VmId, VolumeId};
@@ -34,11 +37,13 @@ use api::vms::{
 use api::volumes::{Cloning, VolumeCreate, VolumePhase, VolumeUpdate};
 use hostd::fake::{self, FakeBackends};
 use hostd::reconcile::{Agreed, once};
-use hostd::storage::{Images, Stored, Volumes};
+use hostd::storage::{Images, Stored};
 use hostd::vms::{Launcher, LocalVm, Phase, VmRequest};
 use hostd_state::records::vms::changes::VmChange;
 use hostd_state::{Command, Fault, State};
-use tokio::sync::watch;
+
+/// How long a test waits on a running clock.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 struct World {
     agreed: Alone,
@@ -48,6 +53,7 @@ struct World {
     network: NetworkId,
     volume: VolumeId,
     vm: VmId,
+    storage: Storage,
 }
 
 impl World {
@@ -100,7 +106,8 @@ impl World {
             host,
             spec,
         });
-        let hands = Arc::new(fake::backends());
+        let storage = Storage::new();
+        let hands = storage.backends(&agreed, host);
         hands.images.store(kernel, 7);
         let world = Self {
             agreed,
@@ -110,6 +117,7 @@ impl World {
             network,
             volume,
             vm,
+            storage,
         };
         world.vm_create(on_crash);
         world
@@ -159,7 +167,7 @@ impl World {
     }
 
     /// All that agreement and the world hold, but for how long ago a button was pressed.
-    fn everything(&self) -> (u64, Vec<LocalVm>, usize, u64, u64, u64) {
+    fn everything(&self) -> (u64, Vec<LocalVm>, usize, u64, Vec<String>, u64) {
         let mut vms = self.hands.launcher.list();
         vms.iter_mut()
             .for_each(|vm| vm.button = vm.button.map(|_| std::time::Duration::ZERO));
@@ -169,7 +177,7 @@ impl World {
             vms,
             networks,
             self.hands.links.made(),
-            self.hands.volumes.made(),
+            self.files("volumes"),
             self.hands.launcher.launches(),
         )
     }
@@ -256,6 +264,7 @@ async fn what_linked_clones_read_is_there_as_long_as_one_of_them() {
         spec,
     });
     world.hands.images.store(image, 9);
+    fs::write(world.path(None, &format!("images/{image}")), [1; 9]).unwrap();
     world.settle().await;
     let volumes = [("one", VolumeId::mint()), ("other", VolumeId::mint())];
     for (text, volume) in volumes {
@@ -274,13 +283,14 @@ async fn what_linked_clones_read_is_there_as_long_as_one_of_them() {
         let record = world.agreed.read(|s| s.volume(volume).cloned()).unwrap();
         assert_eq!(record.phase, VolumePhase::Ready);
     }
-    assert!(world.hands.volumes.has_base(image));
+    let base = world.path(None, &format!("bases/{image}.raw"));
+    assert!(base.exists());
     for (left, (_, volume)) in [(true, volumes[0]), (false, volumes[1])] {
         let task = TaskId::mint();
         world.agreed.apply(Command::VolumeDelete { volume, task });
         world.settle().await;
         assert!(world.agreed.read(|s| s.volume(volume).is_none()));
-        assert_eq!(world.hands.volumes.has_base(image), left);
+        assert_eq!(base.exists(), left);
     }
 }
 
@@ -335,14 +345,14 @@ async fn they_converge_from_any_start() {
 
 async fn converges(started: bool, left: Left, asked: Asked) {
     let case = format!("started {started}, left {left:?}, asked {asked:?}");
-    let world = World::new();
+    let mut world = World::new();
     world.settle().await;
     if started {
         world.start();
         world.settle().await;
     }
     // Another daemon's hands: what ours did is forgotten, what is left is put there.
-    let hands = fake::backends();
+    let hands = world.storage.backends(&world.agreed, world.host);
     hands.images.store(world.kernel, 7);
     let generation = world
         .agreed
@@ -360,17 +370,8 @@ async fn converges(started: bool, left: Left, asked: Asked) {
         };
         hands.launcher.place(vm, generation, phase);
     }
-    // The pool kept its bytes.
-    let plan = hostd::storage::VolumePlan::empty(world.volume, 64 << 20);
-    hands
-        .volumes
-        .create(plan, watch::Sender::new(api::units::Percent(0)))
-        .await
-        .unwrap();
-    let world = World {
-        hands: Arc::new(hands),
-        ..world
-    };
+    // This also closes the files of the former process.
+    world.hands = hands;
 
     let (vm, task) = (world.vm, TaskId::mint());
     let deadline = Millis(Millis::now().0 + 3_600_000);
@@ -523,7 +524,7 @@ async fn a_deaf_guest_is_ended_when_its_time_is_over() {
 async fn a_full_pool_and_a_missing_cable_are_told_and_a_cable_is_found_again() {
     let world = World::new();
     let fault = |code: FaultCode| Fault::new(code, "cause", "next");
-    world.hands.volumes.fail(Some(fault(FaultCode::NoSpace)));
+    world.set_full(true);
     world.hands.links.fail(Some(fault(FaultCode::NetworkError)));
     world.settle().await;
     let volume = world
@@ -809,7 +810,8 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
         let view = |state: &State| state.volume(world.volume).unwrap().size;
         world.agreed.read(view).0
     };
-    let there = || world.hands.volumes.size(world.volume).unwrap() >> 20;
+    let path = world.volume_path(None, world.volume);
+    let there = || path.metadata().unwrap().len() >> 20;
     // Nobody has it open.
     let task = grow(65);
     world.settle().await;
@@ -844,7 +846,7 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!((size(), there()), (67, 67));
-    world.hands.volumes.fail(Some(fault(FaultCode::NoSpace)));
+    world.set_full(true);
     let task = grow(68);
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));
@@ -855,7 +857,7 @@ async fn a_volume_grows_first_on_disk_then_for_its_vms_then_in_the_record() {
 async fn a_lost_volume_is_told_once() {
     let world = World::new();
     world.settle().await;
-    world.hands.volumes.lose(world.volume);
+    fs::remove_file(world.volume_path(None, world.volume)).unwrap();
     world.settle().await;
     let volume = world
         .agreed

@@ -3,42 +3,38 @@
 use std::fmt;
 
 use hostd_network::Links;
-use hostd_storage::pools::Pools;
-use hostd_storage::transfer::Transfers;
-use hostd_storage::{Images, Volumes};
+use hostd_storage::Images;
+use hostd_storage::pools::HostVolumes;
 
 use crate::{GuestHold, Launcher, Migrator};
 
-/// Names the type of each backend: the real ones, or fakes in tests.
+/// Names the types of the backends that tests replace with fakes.
 pub trait BackendTypes: Send + Sync + 'static {
     /// Controls VM processes.
     type Launcher: Launcher;
-    /// Stores volumes.
-    type Volumes: Volumes + Pools;
     /// Stores images.
     type Images: Images;
     /// Creates networks.
     type Links: Links;
 }
 
-impl<L: Launcher, V: Volumes + Pools, I: Images, N: Links> BackendTypes for (L, V, I, N) {
+impl<L: Launcher, I: Images, N: Links> BackendTypes for (L, I, N) {
     type Launcher = L;
-    type Volumes = V;
     type Images = I;
     type Links = N;
 }
 
 /// Backends that can also take part in migrations.
-pub trait MigratingBackends: BackendTypes<Launcher: Migrator, Volumes: Transfers> {}
+pub trait MigratingBackends: BackendTypes<Launcher: Migrator> {}
 
-impl<B: BackendTypes<Launcher: Migrator, Volumes: Transfers>> MigratingBackends for B {}
+impl<B: BackendTypes<Launcher: Migrator>> MigratingBackends for B {}
 
 /// The backends of this host.
 pub struct HostBackends<B: BackendTypes> {
     /// Controls VM processes.
     pub launcher: B::Launcher,
     /// Stores volumes.
-    pub volumes: B::Volumes,
+    pub volumes: HostVolumes,
     /// Stores images.
     pub images: B::Images,
     /// Creates networks.
@@ -47,9 +43,9 @@ pub struct HostBackends<B: BackendTypes> {
     pub hold: GuestHold,
 }
 
-impl<L: Launcher, V: Volumes + Pools, I: Images, N: Links> HostBackends<(L, V, I, N)> {
+impl<L: Launcher, I: Images, N: Links> HostBackends<(L, I, N)> {
     /// Combines four backends.
-    pub fn new(launcher: L, volumes: V, images: I, links: N) -> Self {
+    pub fn new(launcher: L, volumes: HostVolumes, images: I, links: N) -> Self {
         Self {
             launcher,
             volumes,

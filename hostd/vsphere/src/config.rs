@@ -129,7 +129,8 @@ impl Endpoint {
     pub(crate) fn unreachable(&self, step: &str, cause: &dyn fmt::Display) -> Error {
         Error::Unreachable {
             server: self.authority(),
-            cause: format!("{step}: {cause}"),
+            step: step.to_owned(),
+            cause: cause.to_string(),
         }
     }
 }

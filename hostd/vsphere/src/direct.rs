@@ -153,7 +153,7 @@ impl Host {
         let (endpoint, known_pin) = self.address(session).await?;
         let url = format!("https://{}{target}", endpoint.authority());
         let (cookie, pin) = ticket(session, &url, part).await?;
-        let missing = || Error::Tls("vCenter has no thumbprint for the host".to_owned());
+        let missing = || Error::Thumbprint("vCenter has no thumbprint for the host".to_owned());
         let pin = pin.or(known_pin).ok_or_else(missing)?;
         let transport = self.transport(session, &endpoint, pin);
         let reply = files::request(&transport, &target, &cookie, file, part).await?;

@@ -19,16 +19,21 @@ pub enum Error {
         reason: String,
     },
     /// The connection failed, broke or timed out.
-    #[error("cannot reach {server}: {cause}")]
+    #[error("cannot reach {server}: {step}: {cause}")]
     Unreachable {
         /// Host and port.
         server: String,
-        /// The step and its error.
+        /// The step, method or file.
+        step: String,
+        /// Its error.
         cause: String,
     },
     /// The server does not speak a usable version of TLS.
     #[error("the TLS handshake failed: {0}")]
     Tls(String),
+    /// vCenter has no thumbprint for a host, or one that does not match its certificate.
+    #[error("the TLS handshake failed: {0}")]
+    Thumbprint(String),
     /// The server's certificate is not the pinned one. Nothing was sent.
     #[error(
         "the server's certificate has changed: its SHA-256 fingerprint is {found}, not {expected}"
@@ -116,6 +121,14 @@ pub enum Error {
     /// The reply is malformed, too large, or not what was requested.
     #[error("the server's reply is not valid: {0}")]
     Protocol(String),
+    /// Like `Protocol`, for one method or file.
+    #[error("the server's reply is not valid: {what}: {cause}")]
+    Transfer {
+        /// The method or file.
+        what: String,
+        /// The defect.
+        cause: String,
+    },
 }
 
 impl Error {

@@ -234,7 +234,9 @@ pub(crate) fn locate(device: &Element, config: &Config) -> Result<(Endpoint, Pin
         _ if endpoint.host() == server.host() => Pin::Configured(config.fingerprint),
         _ => {
             let host = endpoint.authority();
-            return Err(Error::Tls(format!("vCenter has no thumbprint for {host}")));
+            return Err(Error::Thumbprint(format!(
+                "vCenter has no thumbprint for {host}"
+            )));
         }
     };
     Ok((endpoint, pin, format!("/{path}")))

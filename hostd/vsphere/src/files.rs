@@ -233,7 +233,8 @@ fn header<'a>(reply: &'a Reply, name: &HeaderName) -> Option<&'a str> {
 }
 
 fn invalid(file: &DatastoreFile, cause: &str) -> Error {
-    Error::Protocol(format!("{}: {cause}", printable(&file.to_string())))
+    let (what, cause) = (printable(&file.to_string()), cause.to_owned());
+    Error::Transfer { what, cause }
 }
 
 fn out_of_range(file: &DatastoreFile, offset: u64, len: usize) -> Error {

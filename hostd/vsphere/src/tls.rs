@@ -102,7 +102,7 @@ pub(crate) async fn connect(
     if let Some((found, false)) = seen {
         return Err(match verifier.pin {
             Some(Pin::Configured(expected)) => Error::CertificateChanged { expected, found },
-            _ => Error::Tls(format!(
+            _ => Error::Thumbprint(format!(
                 "the certificate of {} does not match the thumbprint that vCenter has for it",
                 endpoint.authority()
             )),

@@ -152,7 +152,10 @@ impl Transport {
         head.header(HOST, self.config.endpoint.authority())
             .header(USER_AGENT, "limiquantix")
             .body(Full::new(body))
-            .map_err(|error| Error::Protocol(format!("cannot request {what}: {error}")))
+            .map_err(|error| Error::Transfer {
+                what: format!("cannot request {what}"),
+                cause: error.to_string(),
+            })
     }
 
     async fn send_once(
@@ -183,7 +186,8 @@ impl Transport {
                 // The server may close an idle connection at any time.
                 Err(Failure::Http(_)) if is_reused => continue,
                 Err(Failure::Http(error)) if error.is_parse() => {
-                    return Err(Error::Protocol(format!("{what}: {error}")));
+                    let (what, cause) = (what.to_owned(), error.to_string());
+                    return Err(Error::Transfer { what, cause });
                 }
                 Err(Failure::Http(error)) => match std::error::Error::source(&error) {
                     Some(source) => format!("{error}: {source}"),

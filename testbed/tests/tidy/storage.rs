@@ -22,13 +22,6 @@ fn lines_with(folders: &[&str], words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn decisions_use_the_properties_of_a_pool() {
-    let aliases = [".is_block()", "::is_block)", ".is_block_pool("];
-    let found = lines_with(&["api", "cli", "hostd"], &aliases);
-    assert!(found.is_empty(), "use `PoolProperties` in {found:#?}");
-}
-
-#[test]
 fn drivers_do_not_import_the_code_that_calls_them() {
     let callers = [
         "crate::pools",

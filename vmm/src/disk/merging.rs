@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::chain::Chain;
 use super::handle::{Disk, DiskHandle, closed, locked};
-use super::moving::DiskMove;
+use super::moving::{DiskMove, MoveError};
 use super::qcow2::merge::{self, Merge};
 use super::{Access, flush, locks};
 use crate::report;
@@ -57,7 +57,7 @@ pub enum MergeState {
     /// A commit failed halfway and must be repeated.
     Committing,
     /// The merge must be aborted.
-    Failed(String),
+    Failed(MoveError),
 }
 
 fn copying(done: u64, total: u64) -> MergeState {
@@ -156,7 +156,8 @@ impl DiskMerge {
             _ if self.committing => return false,
             Job::Top(mirror) => mirror.abort(),
             Job::Frozen { state, .. } => {
-                *locked(state) = MergeState::Failed("the merge was aborted".to_owned());
+                let error = MoveError::Other("the merge was aborted".to_owned());
+                *locked(state) = MergeState::Failed(error);
             }
         }
         true
@@ -178,7 +179,7 @@ fn merge_frozen(disk: &DiskHandle, merge: Merge) -> io::Result<Arc<Mutex<MergeSt
         });
         *locked(&state) = match result {
             Ok(()) => MergeState::Ready,
-            Err(error) => MergeState::Failed(report::chain(&error)),
+            Err(error) => MergeState::Failed(MoveError::Other(report::chain(&error))),
         };
     })?;
     Ok(shared)

@@ -35,9 +35,6 @@ const STACK_BYTES: usize = 512 << 10;
 /// How long the copy waits for an extension of its target, and how often it retries meanwhile.
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(45);
 const EXTENSION_RETRY: Duration = Duration::from_millis(100);
-/// The error of a move or merge that has waited in vain for an extension. The text is part of the
-/// control protocol, because the daemon recognizes it from VM processes of every version.
-pub const NOT_EXTENDED: &str = "the target is out of space, and its pool has not extended it";
 
 /// A step of [`crate::control::Operation::MoveDisk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,20 +80,41 @@ pub struct MoveStatus {
     /// Both copies hold every acknowledged write, and will until the move is committed or aborted.
     pub synchronized: bool,
     /// The first error.
-    pub error: Option<String>,
+    pub error: Option<MoveError>,
+}
+
+/// Why a move or merge has failed. The control protocol carries it as one string.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum MoveError {
+    /// The target was not extended in time. The serialized name is fixed by the protocol.
+    #[error("the target is out of space, and its pool has not extended it")]
+    #[serde(rename = "the target is out of space, and its pool has not extended it")]
+    NotExtended,
+    /// Any other failure, with its causes.
+    #[error("{0}")]
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl From<&io::Error> for MoveError {
+    fn from(error: &io::Error) -> Self {
+        let own = error.get_ref().and_then(|it| it.downcast_ref::<Self>());
+        own.map_or_else(|| Self::Other(report::chain(error)), Clone::clone)
+    }
 }
 
 type Status = Arc<Mutex<MoveStatus>>;
 
 fn fail(status: &Status, error: &io::Error) {
     let first = &mut locked(status).error;
-    first.get_or_insert_with(|| report::chain(error));
+    first.get_or_insert_with(|| error.into());
 }
 
 /// Sleeps before a write to the target is repeated, and adds that time to `waited`.
 fn await_extension(waited: &mut Duration) -> io::Result<()> {
     if *waited >= EXTENSION_TIMEOUT {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, NOT_EXTENDED));
+        let error = MoveError::NotExtended;
+        return Err(io::Error::new(io::ErrorKind::StorageFull, error));
     }
     std::thread::sleep(EXTENSION_RETRY);
     *waited += EXTENSION_RETRY;
@@ -381,5 +399,23 @@ impl DiskMove {
 
     fn owns(&self, replica: &Replica) -> bool {
         Arc::ptr_eq(&replica.status, &self.status)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_keep_the_strings_of_the_control_protocol() {
+        let mut waited = EXTENSION_TIMEOUT;
+        let timed_out = await_extension(&mut waited).unwrap_err();
+        assert_eq!(MoveError::from(&timed_out), MoveError::NotExtended);
+        let full = "the target is out of space, and its pool has not extended it";
+        for (error, text) in [(timed_out, full), (io::Error::other("failed"), "failed")] {
+            let (error, json) = (MoveError::from(&error), format!("{text:?}"));
+            assert_eq!(serde_json::to_string(&error).unwrap(), json);
+            assert_eq!(serde_json::from_str::<MoveError>(&json).unwrap(), error);
+        }
     }
 }

@@ -8,7 +8,7 @@ use crate::trash::{
 
 pub(super) const PURGE: Query = Query {
     name: "purge",
-    doc: "Set to 1 to delete for good instead of moving to the trash, which requires `destroy`.",
+    doc: "Set to 1 to delete permanently instead of moving to the trash, which requires `destroy`.",
 };
 
 endpoints! {
@@ -19,7 +19,7 @@ endpoints! {
     /// Restores an object, with the deleted volumes and images that it needs. Requires the actions
     /// that deleted them. A name must match only one entry.
     trash_restore(entry): trash Post "/trash/{entry}/restore", [View on Filtered], AnyHost, Run, Json<TrashRestore> => 200 Json<TrashRestored>;
-    /// Deletes entries of the trash for good.
+    /// Deletes entries of the trash permanently.
     trash_empty(): trash Post "/trash/empty", [Destroy on Filtered], AnyHost, Run, Json<TrashEmpty> => 202 Json<TrashEmptied>;
     /// Returns how long deletions can be undone.
     trash_settings_get(): trash Get "/cluster/trash", [View on Filtered], AnyHost, Run, NoBody => 200 Json<TrashSettings>;

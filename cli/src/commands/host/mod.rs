@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use api::FaultCode;
 use api::affinity::ZoneSet;
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::hosts::{HostRename, HostUpdate};
 use api::ids::ExportId;
 use api::names::{Name, Ref};
@@ -256,7 +257,10 @@ async fn delete(
     }
     let removal = actions.into_iter().find(|it| it.action == "host_remove");
     let why_not = removal.as_ref().and_then(|it| it.why_not.clone());
+    let forced = u8::from(force);
+    let planned = PlannedRequest::new("host_remove", &[("host", host), ("force", &forced)]);
     if dry_run {
+        super::dry_run::after_preview(client, planned).await?;
         return output.object(
             &removal,
             why_not.unwrap_or(format!("host {host} can be removed")),
@@ -265,6 +269,8 @@ async fn delete(
     if let Some(why) = why_not {
         note(&format!("warning: {why}"));
         confirm_on_terminal("Remove the host by force?")?;
+    } else {
+        super::dry_run::confirm_losses(client, planned).await?;
     }
     let removed = client.host_remove(host, force).await?;
     let text = with_losses(format!("host {host} removed"), &removed.lost);

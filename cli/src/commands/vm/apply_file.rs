@@ -1,6 +1,10 @@
 //! The file of `lqx vm apply`: a request, or the edited output of `lqx vm show -o json`.
 
+use std::collections::BTreeSet;
+use std::fmt;
+
 use api::vms::{Vm, VmApply, VmUpdate};
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde_json::{Map, Value, json};
 
 use crate::size;
@@ -46,11 +50,8 @@ impl ApplyFile {
         let Value::Object(fields) = serde_json::from_str(text)? else {
             return Err(FileError::NotAnObject);
         };
-        // A `Value` keeps only the last of two equal keys.
-        match serde_json::from_str::<VmApply>(text) {
-            Err(error) if error.to_string().starts_with("duplicate field") => Err(error.into()),
-            _ => Ok(Self(fields)),
-        }
+        serde_json::from_str::<UniqueKeys>(text)?;
+        Ok(Self(fields))
     }
 
     pub(super) fn is_shown_vm(&self) -> bool {
@@ -98,23 +99,69 @@ impl ApplyFile {
                 *value = size.0.into();
             }
         }
-        serde_path_to_error::deserialize(request).map_err(|error| {
-            let (path, text) = (error.path().to_string(), error.inner().to_string());
-            // Text in the wrong place can be a secret, such as user data in place of `cloud_init`.
-            let reason = match text.rsplit_once(", expected ") {
-                Some((found, expected)) if found.starts_with("invalid type: string") => {
-                    format!("invalid type: string, expected {expected}")
-                }
-                _ => text,
-            };
-            FileError::Field { path, reason }
+        serde_path_to_error::deserialize(request.clone()).map_err(|error| FileError::Field {
+            path: error.path().to_string(),
+            reason: without_strings(error.inner().to_string(), &request),
         })
     }
 }
 
+/// Removes the request's strings from an error. A misplaced one can be a secret, such as user data
+/// in place of `cloud_init`.
+fn without_strings(reason: String, value: &Value) -> String {
+    match value {
+        Value::String(text) => reason.replace(&Unexpected::Str(text).to_string(), "string"),
+        Value::Array(items) => items.iter().fold(reason, without_strings),
+        Value::Object(fields) => fields.values().fold(reason, without_strings),
+        _ => reason,
+    }
+}
+
+/// Every setting that a VM shows is optional in a request.
 fn is_setting(field: &str) -> bool {
-    let error = serde_json::from_str::<VmUpdate>(&json!({field: null}).to_string()).err();
-    error.is_none_or(|error| !error.to_string().starts_with("unknown field"))
+    serde_json::from_str::<VmUpdate>(&json!({field: null}).to_string()).is_ok()
+}
+
+/// Any JSON document without a duplicate key, of which a [`Value`] would keep only the last.
+struct UniqueKeys;
+
+impl<'de> Deserialize<'de> for UniqueKeys {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+macro_rules! accept {
+    ($($method:ident($($value:ty)?))*) => {$(
+        fn $method<E: de::Error>(self $(, _: $value)?) -> Result<Self, E> {
+            Ok(self)
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for UniqueKeys {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    accept!(visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str));
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        while items.next_element::<Self>()?.is_some() {}
+        Ok(self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self, A::Error> {
+        let mut keys = BTreeSet::new();
+        while let Some((key, Self)) = entries.next_entry::<String, Self>()? {
+            if let Some(key) = keys.replace(key) {
+                return Err(de::Error::custom(format!("duplicate key `{key}`")));
+            }
+        }
+        Ok(self)
+    }
 }
 
 /// A request has no assigned address, and lists a NIC's security settings beside its others.
@@ -127,5 +174,27 @@ fn desired_device(device: &mut Map<String, Value>) {
             let prefix = if field == "groups" { "security_" } else { "" };
             device.insert(format!("{prefix}{field}"), value);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_of_a_shown_vm_are_the_fields_of_an_update() {
+        let schemas = &api::openapi::document()["components"]["schemas"];
+        for field in schemas["Vm"]["properties"].as_object().unwrap().keys() {
+            let expected = schemas["VmUpdate"]["properties"].get(field).is_some();
+            assert_eq!(is_setting(field), expected, "{field}");
+        }
+    }
+
+    #[test]
+    fn a_duplicate_key_is_refused_at_any_depth() {
+        let text = r#"{"id": 1.5, "disks": [{"bus": null, "size": -1, "bus": true}]}"#;
+        let error = ApplyFile::parse(text).err().unwrap().to_string();
+        assert!(error.starts_with("duplicate key `bus`"), "{error}");
+        assert!(ApplyFile::parse(r#"{"disks": [{"bus": "a"}, {"bus": 1}]}"#).is_ok());
     }
 }

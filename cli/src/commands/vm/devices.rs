@@ -1,6 +1,7 @@
 //! `lqx vm disk`, `lqx vm nic`, `lqx vm pci` and `lqx vm cdrom`.
 
 use api::client::Client;
+use api::costs::PlannedRequest;
 use api::names::Ref;
 use api::pci::{PciAddress, PciSpec};
 use api::vms::{CdromSpec, DiskUpdate, NicUpdate};
@@ -9,7 +10,7 @@ use clap::{Args, Subcommand};
 use super::device_syntax::{self, DISK_HELP, LIMIT_HELP, NIC_HELP, disk_options, nic_options};
 use super::operation::Target;
 use super::{hardware, identity};
-use crate::commands::image;
+use crate::commands::{dry_run, image};
 use crate::failure::Failure;
 use crate::limits;
 use crate::names::{Kind, Names};
@@ -209,9 +210,10 @@ pub(super) async fn disk(client: &Client, command: Disk, output: Output) -> Resu
         Disk::SetBus(options) => return hardware::set_bus(client, options, output).await,
         Disk::SetIdentity(options) => return identity::set_identity(client, options, output).await,
         Disk::Add { target, disk } => {
-            let accepted = client
-                .vm_disk_add(&target.vm, &device_syntax::disk(&disk)?)
-                .await?;
+            let disk = device_syntax::disk(&disk)?;
+            let planned = PlannedRequest::new("vm_disk_add", &[("vm", &target.vm)]);
+            dry_run::confirm_losses(client, dry_run::with_body(planned, &disk)).await?;
+            let accepted = client.vm_disk_add(&target.vm, &disk).await?;
             (accepted, target, ["attaching disk", "disk attached"])
         }
         Disk::Limit {

@@ -120,6 +120,7 @@ fn figures_traffic_after_scattered_writes() {
         let what = format!("{count} evenly spread writes of 4 KiB");
         assert!(measure(&sites, &what, || main.ok("site sync dr")) <= 2.0);
     }
+    let written = guest.read(0, DISK_MIB * MIB);
     dr.recovery("failover main --unplanned --yes");
-    assert!(dr.guest("web").read(0, DISK_MIB * MIB) == guest.read(0, DISK_MIB * MIB));
+    assert!(dr.guest("web").read(0, DISK_MIB * MIB) == written);
 }

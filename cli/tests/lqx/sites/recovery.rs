@@ -104,6 +104,8 @@ fn replication_continues_during_a_test_and_a_failover_can_use_an_earlier_point()
         "web",
     );
     dr.prints(2, "recovery failover main", "--yes");
+    // The first site shuts its guest down after a failover, which would end the alert.
+    main.ignore_shutdowns(true);
     let report = dr.recovery(&format!("failover main --at {time} --yes"));
     assert_eq!(report.vms[0].point, Some(dr.points("web")[1].id));
     dr.guest("web").assert_holds(&earlier);

@@ -34,7 +34,7 @@ fn protection_survives_growth_a_new_disk_and_snapshots() {
     dr.recovery("failover main --unplanned --yes");
     dr.guest("web").assert_holds(&last);
 
-    // The first site's VM still runs, and has a snapshot.
+    // The first site's VM has a snapshot.
     main.wait_for_role("web", ReplicaRole::FailedOver);
     let at_dr = dr.guest("web").change(6);
     dr.ok("site hand-back main");
@@ -147,8 +147,10 @@ fn scattered_writes_cross_the_link_as_blocks() {
     let (_, bytes) = traffic(main, dr, || main.ok("site sync dr"));
     println!("{bytes} of {DISK_BYTES} bytes crossed the link");
     assert!(bytes <= DISK_BYTES / 50);
+    // The failover shuts this guest down.
+    let written = guest.read(0, DISK_BYTES);
     dr.recovery("failover main --unplanned --yes");
-    assert!(dr.guest("web").read(0, DISK_BYTES) == guest.read(0, DISK_BYTES));
+    assert!(dr.guest("web").read(0, DISK_BYTES) == written);
 }
 
 #[test]

@@ -12,7 +12,7 @@ import { enabledLabel } from "~/format/labels";
 import { sentence } from "~/format/text";
 import { formatDuration } from "~/format/time";
 import { formatBytes, formatLimits, formatMib } from "~/format/units";
-import { formerPoolId, OtherPoolNotices, TakeOverNotice } from "~/forms/pool-take-over";
+import { OtherPoolNotices, TakeOverNotice } from "~/forms/pool-take-over";
 import { usePageObject } from "~/hooks/use-page-object";
 import { storedVolumeColumns } from "~/pages/volumes/volume-columns";
 import { paths } from "~/paths";
@@ -98,7 +98,7 @@ function PoolDetails({ pool }: { pool: Pool }) {
       />
     </Card>
   );
-  const formerId = formerPoolId(pool);
+  const formerId = pool.volumes === 0 ? pool.former_id : undefined;
   return (
     <>
       {formerId ? (

@@ -1,6 +1,7 @@
 import { GaugeIcon, PencilIcon, PlusIcon, ReplaceIcon, UnplugIcon } from "lucide-react";
 import { navigate } from "wouter/use-browser-location";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { LvmThin, Pool, SharedLun } from "~/api/generated/schema";
 import { useApi } from "~/api/queries";
 import { destructiveAction } from "~/components/ConfirmDialog";
@@ -39,6 +40,7 @@ const detachAction = ({ id, name }: Pool, { luns }: SharedLun): Action => ({
     operation: "pool_delete",
     description: `No VM may use the pool. Its volumes stay on ${luns.join(", ")}. To recover them, add a pool that attaches these LUNs.`,
     typedName: name,
+    requests: [planned("pool_delete", { pool: id, force: 1 })],
     losses: [`The pool ${name} and its settings`, "This cluster's access to the pool's volumes"],
     async onSubmit() {
       const removal = await api("pool_delete", { pool: id, force: 1 });
@@ -86,6 +88,7 @@ export function poolActions(pool: Pool): Action[] {
     destructiveAction({
       name,
       operation: "pool_delete",
+      requests: [planned("pool_delete", { pool: id })],
       ...describeRemoval(pool),
       children: <UnknownVolumes pool={pool} />,
       async onSubmit() {
@@ -106,9 +109,8 @@ function UnknownVolumes({ pool }: { pool: Pool }) {
   return <WarningList title="The pool has volumes that the cluster does not use" items={items} />;
 }
 
-function describeRemoval({ name, kind, replication, trash_bytes }: Pool) {
+function describeRemoval({ name, kind, replication }: Pool) {
   const losses = [`The pool ${name} and its settings`];
-  if (trash_bytes) losses.push("Its volumes in the trash");
   if ("replicated" in kind)
     return {
       verb: "Delete",

@@ -1,5 +1,6 @@
 import { MonitorIcon, PencilIcon } from "lucide-react";
 import { api } from "~/api/client";
+import { planned } from "~/api/costs";
 import type { Project } from "~/api/generated/schema";
 import { DEFAULT_PROJECT, switchProject } from "~/api/project";
 import { destructiveAction } from "~/components/ConfirmDialog";
@@ -25,7 +26,8 @@ export const deleteProjectAction = ({ id, name }: Project): Action => ({
     name,
     operation: "project_delete",
     description: "Only an empty project can be deleted.",
-    losses: [`The project ${name}, with its quotas, grants and trash`],
+    requests: [planned("project_delete", { project: id })],
+    losses: [`The project ${name}, with its quotas and grants`],
     onSubmit: () => api("project_delete", { project: id }),
   }),
   whyNot: id === DEFAULT_PROJECT ? "The default project cannot be deleted." : undefined,

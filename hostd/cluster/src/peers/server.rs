@@ -16,14 +16,14 @@ use super::trust::server_config;
 use crate::listener::Limits;
 use crate::listener::Server;
 use crate::metrics::Metrics;
-use crate::origin::From;
+use crate::origin::Origin;
 use crate::tls::TlsError;
 
 /// What to serve other hosts.
 pub struct PeerServer {
     /// Where they come in, usually on port [`super::PORT`].
     pub listener: TcpListener,
-    /// What they may ask for. Handlers find who asks in the extension [`From`].
+    /// What they may ask for. Handlers find who asks in the extension [`Origin`].
     pub router: Router,
     /// What they may use up.
     pub limits: Limits,
@@ -51,7 +51,7 @@ impl Peers {
         let who = move |_, connection: &ServerConnection| {
             let certificate = connection.peer_certificates()?.first()?;
             let host = peers.shared.directory.host(&key_of(certificate)?)?;
-            Some(From::Peer(host))
+            Some(Origin::Peer(host))
         };
         server.accept_tls(
             listener,
@@ -80,9 +80,9 @@ impl Peers {
 
 /// A connection may be older than its host's removal.
 async fn still_member(State(peers): State<Peers>, request: Request, next: Next) -> Response {
-    let from = request.extensions().get::<From>();
+    let from = request.extensions().get::<Origin>();
     let member = match from {
-        Some(From::Peer(host)) => peers.shared.directory.peer(*host).is_some(),
+        Some(Origin::Peer(host)) => peers.shared.directory.peer(*host).is_some(),
         _ => false,
     };
     match member && !peers.is_cut() {

@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 use super::identity::Identity;
 use super::{PeerError, Peers};
 use crate::metrics::Metrics;
-use crate::origin::From;
+use crate::origin::Origin;
 
 /// Carries a call to another host, and its answer back.
 pub(crate) type Wire = Arc<
@@ -46,7 +46,7 @@ impl Peers {
         if !self.admits(key) {
             return None;
         }
-        let from = From::Peer(self.shared.directory.host(key)?);
+        let from = Origin::Peer(self.shared.directory.host(key)?);
         let request = Request::post(path).extension(from).body(Body::from(body));
         let Ok(reply) = served.oneshot(request.unwrap()).await;
         let status = reply.status();

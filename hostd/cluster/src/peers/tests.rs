@@ -26,7 +26,7 @@ use super::tunnel::{Tunnel, TunnelOptions};
 use super::*;
 use crate::ciphers::Cipher;
 use crate::listener::Limits;
-use crate::origin::From;
+use crate::origin::Origin;
 
 /// A host that serves others, and who they are.
 struct Served {
@@ -76,7 +76,7 @@ fn get(path: &str) -> Request {
 
 /// Says who asks.
 fn who() -> Router {
-    let says = |Extension(from): Extension<From>| async move { from.to_string() };
+    let says = |Extension(from): Extension<Origin>| async move { from.to_string() };
     Router::new().route("/who", any(says))
 }
 
@@ -270,7 +270,7 @@ async fn a_tunnel_admits_only_the_expected_host_and_delivers_everything() {
         .listen_for_tunnels(source.peers.host(), "private");
     let refused = third
         .peers
-        .open_tunnel(destination.peers.host(), "private")
+        .open_tunnel_at(destination.peers.host(), None, "private")
         .await;
     assert!(matches!(refused, Err(PeerError::Refused { .. })));
     assert_eq!(transfer(&source, &destination, 3).await, 3 << 20);
@@ -305,7 +305,7 @@ async fn a_relayed_stream_ends_with_its_relay() {
     let mut listener = peers.listen_with_offer(from, "test", Some(offer));
     let mut far = source
         .peers
-        .open_tunnel(peers.host(), "test")
+        .open_tunnel_at(peers.host(), None, "test")
         .await
         .unwrap();
     let (accepted, _) = listener.accept_with_offer().await.unwrap();

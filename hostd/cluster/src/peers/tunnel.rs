@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::streams::Offer;
 use super::{PeerError, Peers};
 use crate::ciphers::Cipher;
-use crate::origin::From;
+use crate::origin::Origin;
 
 /// A tunnel fails when sent data stays unacknowledged for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -87,12 +87,8 @@ impl Peers {
         TunnelListener(receiver)
     }
 
-    /// Opens a tunnel. Fails with [`PeerError::Refused`] if the host does not listen for it.
-    pub async fn open_tunnel(&self, host: HostId, name: &str) -> Result<Tunnel, PeerError> {
-        self.open_tunnel_at(host, None, name).await
-    }
-
-    /// Like [`Self::open_tunnel`], optionally through another address of the host.
+    /// Opens a tunnel, optionally through another address of the host. Fails with
+    /// [`PeerError::Refused`] if the host does not listen for it.
     pub async fn open_tunnel_at(
         &self,
         host: HostId,
@@ -106,7 +102,7 @@ impl Peers {
         Ok(self.open_tunnel_with(host, name, options).await?.0)
     }
 
-    /// Like [`Self::open_tunnel`], and returns the other host's offer.
+    /// Like [`Self::open_tunnel_at`], and returns the other host's offer.
     pub async fn open_tunnel_with(
         &self,
         host: HostId,
@@ -158,7 +154,7 @@ async fn connect(
     Path(name): Path<String>,
     request: Request,
 ) -> Response {
-    let Some(&From::Peer(host)) = request.extensions().get::<From>() else {
+    let Some(&Origin::Peer(host)) = request.extensions().get::<Origin>() else {
         return StatusCode::FORBIDDEN.into_response();
     };
     let offer = Offer::read_from(request.headers());

@@ -1,6 +1,7 @@
 //! Sends requests in each power state, without pauses. The table of conflicts predicts each answer.
 
 use anyhow::{Context as _, Result, bail};
+use api::ApiError;
 use api::client::ClientError;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::rules::conflicts::{Activity, Operation, Verdict};
@@ -79,7 +80,7 @@ impl Run<'_> {
         };
         match failure.downcast_ref() {
             Some(ClientError::Refused { error, .. })
-                if operation.explains(LEVEL, error.code, &error.message) == Some(phase) =>
+                if refused_during(operation, error) == Some(phase) =>
             {
                 Ok(false)
             }
@@ -103,4 +104,14 @@ impl Run<'_> {
 
 fn refuses(operation: Operation, phase: Activity) -> bool {
     (operation.cells(LEVEL)).any(|(it, rule)| it == phase && rule.verdict == Verdict::Refused)
+}
+
+/// The activity during which the table refuses the operation with this error, if any.
+pub fn refused_during(operation: Operation, error: &ApiError) -> Option<Activity> {
+    let names: Vec<&str> = error.message.split('`').skip(1).step_by(2).collect();
+    operation.cells(LEVEL).find_map(|(activity, rule)| {
+        let refused = activity.refusal(Some(rule), &names);
+        let is_same = refused.code == error.code && refused.message == error.message;
+        (is_same && rule.verdict == Verdict::Refused).then_some(activity)
+    })
 }

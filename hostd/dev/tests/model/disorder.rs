@@ -2,11 +2,11 @@
 
 use anyhow::{Result, bail, ensure};
 use api::client::ClientError;
-use hostd_state::apply::level::LEVEL;
 use hostd_state::rules::conflicts::Operation;
 use hostd_testing::retry;
 use serde_json::{Value, json};
 
+use crate::conflicts::refused_during;
 use crate::lab::Interruption;
 use crate::model::{ANY, items, text};
 use crate::run::Run;
@@ -183,9 +183,7 @@ impl Run<'_> {
                 .map(drop),
             (Err(failure), _) => match failure.downcast_ref() {
                 Some(ClientError::Refused { error, .. })
-                    if operation
-                        .explains(LEVEL, error.code, &error.message)
-                        .is_some() =>
+                    if refused_during(operation, error).is_some() =>
                 {
                     Ok(())
                 }

@@ -130,6 +130,11 @@ impl FakeLauncher {
         self.update(vm, |it| it.disk_wait = Some(report));
     }
 
+    /// Sets whether the daemon can read a VM's disks through its process, which is this program.
+    pub fn expose_files(&self, vm: VmId, is_exposed: bool) {
+        self.with(vm, |it| it.pid = is_exposed.then(std::process::id));
+    }
+
     /// Sets whether a guest hangs.
     pub fn hangs(&self, vm: VmId, hangs: bool) {
         self.update(vm, |it| it.hangs = hangs);

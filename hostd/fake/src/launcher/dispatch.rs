@@ -12,7 +12,7 @@ use hostd_vms::plan::{self, disk_id};
 use hostd_vms::{NewOverlay, Phase, Saving, VmNotice, VmRequest, VmResponse, fault};
 use vmm::crypt::{CryptFile, Key};
 use vmm::disk::merging::MergeState;
-use vmm::disk::moving::{MoveStatus, MoveStep};
+use vmm::disk::moving::{MoveError, MoveStatus, MoveStep};
 
 use super::{FakeLauncher, Process, RETRIED, SAVED_STATE};
 use crate::lock;
@@ -40,7 +40,9 @@ impl FakeLauncher {
             VmRequest::MergeDisk(volume, step, target) => {
                 let state = self.call(vm, |it| it.merge(volume, step, target))?;
                 return Ok(VmResponse::Merge(match (state, self.injected_fault()) {
-                    (MergeState::Ready, Err(fault)) => MergeState::Failed(fault.cause),
+                    (MergeState::Ready, Err(fault)) => {
+                        MergeState::Failed(MoveError::Other(fault.cause))
+                    }
                     (state, _) => state,
                 }));
             }
@@ -173,7 +175,7 @@ impl FakeLauncher {
         let error = table.failing.as_ref().map(|fault| fault.cause.clone());
         Ok(MoveStatus {
             synchronized: error.is_none(),
-            error,
+            error: error.map(MoveError::Other),
             ..MoveStatus::default()
         })
     }

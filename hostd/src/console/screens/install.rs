@@ -97,7 +97,7 @@ pub(super) fn draw_disks(state: &State, frame: &mut Frame<'_>, area: Rect) {
     frame.render_stateful_widget(list.row_highlight_style(reversed()), table, &mut position);
     if let Some(disk) = disks.get(state.selected) {
         let mut about = format!("{}  {}: {}", disk.name, label(disk), disk.content);
-        if disk.content.starts_with(firmware_raid::MEMBER) {
+        if state.is_firmware_raid(&disk.name) {
             about += &format!(". To use this disk, {}.", firmware_raid::REMEDY);
         }
         frame.render_widget(Paragraph::new(about).wrap(Wrap { trim: true }), chosen);
@@ -219,6 +219,7 @@ mod tests {
             phase: InstallPhase::Waiting,
             uefi: false,
             awaits_seed: true,
+            firmware_raid_disks: Vec::new(),
         }));
         for _ in 0..24 {
             assert_eq!(state.on_key(Key::Down), Some(Action::SeedCancel));
@@ -255,9 +256,10 @@ mod tests {
             version: "0.1.0".into(),
             disks: vec![DiskInfo {
                 name: "sda".into(),
-                content: format!("{} (SNIA DDF)", firmware_raid::MEMBER),
+                content: "firmware RAID member (SNIA DDF)".into(),
                 ..DiskInfo::default()
             }],
+            firmware_raid_disks: vec!["sda".into()],
             phase: InstallPhase::Waiting,
             uefi: true,
             awaits_seed: false,
@@ -290,6 +292,7 @@ mod tests {
             phase,
             uefi: true,
             awaits_seed: false,
+            firmware_raid_disks: Vec::new(),
         }));
         let text = rendered(&state);
         assert!(

@@ -20,9 +20,9 @@ use crate::network::netlink::StaticRoute;
 const QUORUM_WITHIN: Duration = Duration::from_secs(3);
 
 /// The saved settings. Clones share them, and their lock orders the changes in the kernel.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Routing {
-    file: Option<PathBuf>,
+    file: PathBuf,
     saved: Arc<Mutex<HostRouting>>,
 }
 
@@ -30,10 +30,7 @@ impl Routing {
     pub(super) fn open(state: &Path) -> Result<Self, ConfigError> {
         let file = state.join("routing.toml");
         let saved = Arc::new(Mutex::new(super::read(&file)?));
-        Ok(Self {
-            file: Some(file),
-            saved,
-        })
+        Ok(Self { file, saved })
     }
 
     pub(crate) async fn get(&self) -> HostRouting {
@@ -73,11 +70,8 @@ impl Routing {
     }
 
     fn save(&self, wanted: &HostRouting) -> Result<(), ConfigError> {
-        let Some(file) = &self.file else {
-            return Ok(());
-        };
-        write_durably(file, toml::to_string(wanted)?.as_bytes())
-            .map_err(|error| ConfigError::Write(file.clone(), error))
+        write_durably(&self.file, toml::to_string(wanted)?.as_bytes())
+            .map_err(|error| ConfigError::Write(self.file.clone(), error))
     }
 
     /// Restores the saved settings at boot, after address changes and after a cancelled change.

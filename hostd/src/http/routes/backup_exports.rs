@@ -24,10 +24,10 @@ pub(super) async fn backup_export_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn backup_export_create(call: Call) -> Result<Reply, ApiError> {
-    let (request, context) = (call.body()?, &call.context);
-    context.cluster()?.linearizable().await?;
+    let (request, services) = (call.body()?, call.services()?);
+    services.cluster.linearizable().await?;
     let (exports, vm, name) = target(&call)?;
-    let id = context.host()?;
+    let id = services.host;
     let (address, _) = call.look(|state| Some(state.host(id)?.peer.as_ref()?.address.ip()))?;
     let address = address.ok_or_else(|| {
         let message = "the VM's host has no management address";
@@ -37,7 +37,7 @@ pub(super) async fn backup_export_create(call: Call) -> Result<Reply, ApiError> 
             "check the host's network settings",
         )
     })?;
-    let identity = context.tls.as_ref().ok_or_else(unsupported)?;
+    let identity = &services.tls;
     let tls = identity.server_config();
     let mut tls = Arc::unwrap_or_clone(tls.map_err(|it| internal("could not set up TLS", &it))?);
     tls.alpn_protocols.clear();
@@ -45,11 +45,7 @@ pub(super) async fn backup_export_create(call: Call) -> Result<Reply, ApiError> 
         id,
         address,
         tls: Arc::new(tls).into(),
-        points_in_time: context
-            .services
-            .points_in_time
-            .as_ref()
-            .ok_or_else(unsupported)?,
+        points_in_time: &services.points_in_time,
         shutdown: &call.shutdown,
         revoked: call.revoked(),
     };
@@ -85,11 +81,5 @@ fn target(call: &Call) -> Result<(&Arc<BackupExports>, VmId, String), ApiError> 
             .map(|vm| (vm.id, vm.name.to_string()))
     })?;
     let (id, name) = vm.ok_or_else(|| not_found("vm", &reference))?;
-    let exports = call.context.services.backup_exports.as_ref();
-    Ok((exports.ok_or_else(unsupported)?, id, name))
-}
-
-fn unsupported() -> ApiError {
-    let message = "this host cannot export disks";
-    ApiError::new(ErrorCode::NotImplemented, message, "use an installed host")
+    Ok((&call.services()?.backup_exports, id, name))
 }

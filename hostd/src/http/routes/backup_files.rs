@@ -176,10 +176,7 @@ impl Reading {
 }
 
 async fn connect(call: &Call, backup: BackupId) -> Result<Connection, ApiError> {
-    let Some(readers) = &call.context.services.file_readers else {
-        let (message, hint) = ("this host cannot read backups", "use an installed host");
-        return Err(ApiError::new(ErrorCode::NotImplemented, message, hint));
-    };
+    let readers = &call.services()?.file_readers;
     let user = call.caller.user().map(|id| id.to_string());
     let user = user.unwrap_or_else(|| call.caller.who().to_owned());
     Ok(readers.connect(backup, &user).await?)

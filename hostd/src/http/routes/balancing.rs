@@ -12,10 +12,9 @@ pub(super) async fn balancing_get(call: Call) -> Result<Reply, ApiError> {
         notes: vec![note],
         ..Balancing::default()
     };
-    let plan = match call.context.services.balancer.as_ref() {
-        _ if mode == BalancingMode::Off => Balancing::default(),
-        None => note("this host does not measure load".to_owned()),
-        Some(balancer) => match balancer.latest_plan().await {
+    let plan = match mode {
+        BalancingMode::Off => Balancing::default(),
+        _ => match call.services()?.balancer.latest_plan().await {
             Ok(Some(plan)) => plan,
             Ok(None) => note("the first measurements take about a minute".to_owned()),
             Err(error) => note(format!("could not get the leader's plan: {error}")),

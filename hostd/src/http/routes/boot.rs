@@ -106,7 +106,8 @@ async fn roll_back(call: Call, host: String) -> Result<Reply, ApiError> {
 pub(super) async fn host_recovery_key(call: Call) -> Result<Reply, ApiError> {
     let reference = call.reference("host")?;
     let (stored, _) = call.look(|state| state.recovery_key(&reference).cloned())?;
-    if let Some(stored) = stored.filter(|it| Some(it.host) != call.context.host) {
+    let this_host = call.context.host()?;
+    if let Some(stored) = stored.filter(|it| it.host != this_host) {
         let recovery_key = stored.recovery_key;
         let change = EncryptionChange::RecoveryKeysRead(vec![recovery_key.clone()]);
         record_reading(&call, stored.name.as_str(), change).await?;

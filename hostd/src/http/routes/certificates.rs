@@ -9,7 +9,6 @@ use rustls::pki_types::DnsName;
 
 use crate::http::call::{Call, Reply};
 use crate::http::error::internal;
-use crate::http::tls::TlsIdentity;
 use crate::http::tls::chain::{self, ChainError};
 use crate::http::tls::files::FileError;
 use crate::http::tls::site::Site;
@@ -26,7 +25,7 @@ pub(super) async fn certificate_get(call: Call) -> Result<Reply, ApiError> {
     let site = site.map_err(|error| internal("could not read the site certificate", &error))?;
     let certificate = Certificate {
         dns_names: settings.dns_names,
-        ca_fingerprint: identity(&call)?.fingerprint().to_string(),
+        ca_fingerprint: call.services()?.tls.fingerprint().to_string(),
         site: site.map(|site| site.summary),
     };
     Reply::json(&certificate, revision)
@@ -35,7 +34,7 @@ pub(super) async fn certificate_get(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn certificate_ca_get(call: Call) -> Result<Reply, ApiError> {
     Ok(Reply::Text {
         content_type: "application/x-pem-file",
-        body: identity(&call)?.authority_pem().certificate,
+        body: call.services()?.tls.authority_pem().certificate,
     })
 }
 
@@ -92,11 +91,4 @@ async fn change(call: Call, setting: WebSetting) -> Result<Reply, ApiError> {
     call.propose("certificate", Command::WebSet { setting })
         .await?;
     certificate_get(call).await
-}
-
-fn identity(call: &Call) -> Result<&TlsIdentity, ApiError> {
-    call.context
-        .tls
-        .as_ref()
-        .ok_or_else(|| internal("this host has no certificate", &"TLS is off"))
 }

@@ -67,8 +67,7 @@ pub(super) async fn address_set(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn authority_renew(call: Call) -> Result<Reply, ApiError> {
-    let tls = call.context.tls.as_ref();
-    let tls = tls.ok_or_else(|| internal("this host has no certificate", &"no TLS"))?;
+    let tls = &call.services()?.tls;
     let failed = |error| internal("could not rotate the certificate authority", &error);
     let renewed = tls::renewed().map_err(failed)?;
     let fingerprint = renewed.fingerprint.clone();

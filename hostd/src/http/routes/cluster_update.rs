@@ -10,7 +10,6 @@ use tokio::sync::watch;
 use super::images::counted;
 use crate::host::receiving::UPDATE_LEN_MAX;
 use crate::http::call::{Call, Reply};
-use crate::http::context::not_installed;
 use crate::http::error::internal;
 
 pub(super) async fn cluster_update_get(call: Call) -> Result<Reply, ApiError> {
@@ -26,12 +25,7 @@ pub(super) async fn cluster_update_plan(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn cluster_update_upload(mut call: Call) -> Result<Reply, ApiError> {
-    let store = call
-        .context
-        .services
-        .updates
-        .clone()
-        .ok_or_else(not_installed)?;
+    let store = call.services()?.updates.clone();
     let (progress, _) = watch::channel(0);
     let file = counted(&mut call, progress, UPDATE_LEN_MAX)?;
     let stored = store.upload(file).await;

@@ -13,7 +13,6 @@ use super::joining::prove_owner;
 use crate::auth::{byte_order_mark, long_enough};
 use crate::http::call::{Call, Reply};
 use crate::http::crash::octets;
-use crate::http::error::internal;
 use crate::protection::vm_backups::Backups;
 
 pub(super) async fn configuration_backup_get(call: Call) -> Result<Reply, ApiError> {
@@ -68,7 +67,5 @@ async fn admit(call: &Call, source: ConfigurationSource) -> Result<(&Backups, Ac
     };
     access.check()?;
     call.note(&access.location.address(), "ok").await?;
-    let server = call.context.services.sites.as_ref();
-    let server = server.ok_or_else(|| internal("this host cannot read backups", &"no service"))?;
-    Ok((&*server.backups, access))
+    Ok((&*call.services()?.backups, access))
 }

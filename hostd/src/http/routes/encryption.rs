@@ -8,8 +8,6 @@ use hostd_state::{Command, State};
 
 use crate::cluster::tls::site::expiry;
 use crate::http::call::{Call, Reply};
-use crate::http::context::not_installed;
-use crate::keys::Keys;
 
 /// The object of audit records.
 const KEYS: &str = "cluster keys";
@@ -19,7 +17,7 @@ pub(super) async fn encryption_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn cluster_key_create(call: Call) -> Result<Reply, ApiError> {
-    let request = keys(&call)?.request().await?;
+    let request = call.services()?.keys.request().await?;
     let change = request.create().await?;
     call.propose(KEYS, Command::Encryption { change }).await?;
     request.finish().await;
@@ -27,7 +25,7 @@ pub(super) async fn cluster_key_create(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn cluster_key_export(call: Call) -> Result<Reply, ApiError> {
-    let request = keys(&call)?.request().await?;
+    let request = call.services()?.keys.request().await?;
     let (file, change) = request.export().await?;
     // The audit record commits before any key leaves.
     let (revision, _) = call.propose(KEYS, Command::Encryption { change }).await?;
@@ -36,7 +34,7 @@ pub(super) async fn cluster_key_export(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn cluster_key_import(call: Call) -> Result<Reply, ApiError> {
     let file: KeyFile = call.body()?;
-    let request = keys(&call)?.request().await?;
+    let request = call.services()?.keys.request().await?;
     let change = request.import(file).await?;
     call.propose(KEYS, Command::Encryption { change }).await?;
     request.finish().await;
@@ -46,7 +44,7 @@ pub(super) async fn cluster_key_import(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn key_server_set(call: Call) -> Result<Reply, ApiError> {
     let set: KeyServerSet = call.body()?;
     let object = set.server.addresses.join(", ");
-    let request = keys(&call)?.request().await?;
+    let request = call.services()?.keys.request().await?;
     let change = request.set_server(set).await?;
     call.propose(&object, Command::Encryption { change })
         .await?;
@@ -55,7 +53,7 @@ pub(super) async fn key_server_set(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn key_server_delete(call: Call) -> Result<Reply, ApiError> {
-    let request = keys(&call)?.request().await?;
+    let request = call.services()?.keys.request().await?;
     let change = request.remove_server().await?;
     let reply = call.commit(KEYS, Command::Encryption { change }).await?;
     request.finish().await;
@@ -78,11 +76,6 @@ pub(super) async fn project_encryption_set(call: Call) -> Result<Reply, ApiError
     let change = EncryptionChange::ProjectPolicy { project, required };
     let audited = format!("{name} required={required}");
     call.commit(&audited, Command::Encryption { change }).await
-}
-
-fn keys(call: &Call) -> Result<&Keys, ApiError> {
-    let keys = call.context.services.keys.as_deref();
-    keys.ok_or_else(not_installed)
 }
 
 fn status(call: &Call) -> Result<Reply, ApiError> {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use api::ApiError;
 use api::access::Action;
 use api::exports::{ExportFormat, VolumeExport};
 use api::ids::ExportId;
 use api::projects::ObjectKind;
 use api::units::Millis;
 use api::vms::{Boot, Nic};
-use api::{ApiError, ErrorCode};
 use axum::body::Body;
 use axum::http::header;
 use axum::response::IntoResponse;
@@ -17,8 +17,8 @@ use hostd_state::rules::access::Resource;
 use hostd_state::{State, VmRecord};
 
 use crate::http::call::{Call, Reply};
-use crate::http::elsewhere::moved;
 use crate::http::error::not_found;
+use crate::http::forwarding::moved;
 use crate::http::revocation::until_revoked;
 use crate::protection::exports::{Content, Exports, Request, Requester, unknown};
 use crate::storage::export::Machine;
@@ -63,11 +63,12 @@ pub(super) async fn volume_export(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn export_list(call: Call) -> Result<Reply, ApiError> {
-    let all = call.context.services.exports.as_ref().map(|it| it.list());
+    let all = call.services()?.exports.list();
     let host = call.reference("host")?;
     let (exports, _) = call.look(|state| {
         let allows = |action, resource| call.admission.allows(state, action, resource);
-        let exports: Vec<_> = (all.into_iter().flatten())
+        let exports: Vec<_> = all
+            .into_iter()
             .filter(|(subject, _)| allows(Action::Export, resource_of(*subject)))
             .map(|(_, export)| export)
             .collect();
@@ -122,9 +123,8 @@ async fn create(
         key: call.idempotency.clone(),
         member_of: is_member.then_some(call.admission.project),
     };
-    if let Some(exports) = &call.context.services.exports
-        && let Some(export) = exports.retried(&requester)?
-    {
+    let exports = &call.services()?.exports;
+    if let Some(export) = exports.retried(&requester)? {
         return Reply::json(&export, None);
     }
     call.context.cluster()?.linearizable().await?;
@@ -132,10 +132,6 @@ async fn create(
     if request.source.host != call.context.host()? {
         return Err(moved());
     }
-    let exports = call.context.services.exports.as_ref().ok_or_else(|| {
-        let message = "this host cannot export volumes";
-        ApiError::new(ErrorCode::NotImplemented, message, "use an installed host")
-    })?;
     let export = exports.create(request, requester).await?;
     if let Err(error) = call.note(&export.file_name, "ok").await {
         exports.cancel(export.id)?;
@@ -154,12 +150,7 @@ fn resource_of(subject: Subject) -> Resource {
 /// The export in the path and its source, if the caller may export that source.
 fn target(call: &Call) -> Result<(&Arc<Exports>, ExportId, Resource), ApiError> {
     let id = call.id("export")?;
-    let exports = call
-        .context
-        .services
-        .exports
-        .as_ref()
-        .ok_or_else(|| unknown(id))?;
+    let exports = &call.services()?.exports;
     let resource = resource_of(exports.subject(id).ok_or_else(|| unknown(id))?);
     let (allowed, _) = call.look(|state| call.admission.allows(state, Action::Export, resource))?;
     (allowed.then_some((exports, id, resource))).ok_or_else(|| unknown(id))

@@ -81,7 +81,7 @@ pub(super) async fn publish(
         },
     };
     let bytes = Box::pin(stream::iter([Ok(content.into())]));
-    let found = match call.context.images.receive(id, promise, bytes).await {
+    let found = match call.services()?.images.receive(id, promise, bytes).await {
         Ok(found) => found,
         Err(NotReceived::Refused(error)) => return Err(error),
         Err(NotReceived::Unusable(fault)) => {

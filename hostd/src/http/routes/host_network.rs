@@ -12,6 +12,7 @@ use crate::cluster::FailoverSuspension;
 use crate::host::network_change::{self, resume_failover_later};
 use crate::host::{ntp, storage_interface};
 use crate::http::call::{Call, Reply};
+use crate::http::context::Services;
 use crate::http::error::not_found;
 use crate::network::connectivity::Probe;
 use crate::network::host::report;
@@ -19,9 +20,10 @@ use crate::network::host::report;
 /// This host's name. A request for an unknown host is not forwarded, and must not apply here.
 fn this_host(call: &Call) -> Result<String, ApiError> {
     let reference = call.reference("host")?;
+    let here = call.context.host()?;
     let (name, _) = call.look(|state| {
         let host = state.host_ref(&reference)?;
-        (Some(host.id) == call.context.host).then(|| host.name.to_string())
+        (host.id == here).then(|| host.name.to_string())
     })?;
     name.ok_or_else(|| not_found("host", &reference))
 }
@@ -42,7 +44,7 @@ async fn check(call: &Call, mut settings: NetworkSettings) -> Result<NetworkSett
     if let Some(management) = call.context.system.management() {
         settings = management.check(settings).await?;
     }
-    if let Some(cluster) = &call.context.cluster {
+    if let Some(Services { cluster, .. }) = call.context.installed() {
         let now = status(call).await?;
         cluster.read(|state| storage_interface::check(state, &now.settings, &settings))?;
         let (old, new) = (report(&now, &now.settings), report(&now, &settings));
@@ -58,7 +60,7 @@ async fn suspend_failover(
     trial_seconds: u32,
 ) -> Result<Option<FailoverSuspension>, ApiError> {
     let context = &call.context;
-    let Some(cluster) = &context.cluster else {
+    let Some(Services { cluster, .. }) = context.installed() else {
         return Ok(None);
     };
     let old = context.system.network_get().await?;
@@ -78,7 +80,7 @@ pub(super) async fn set_at_once(
     let suspension = match prepared.await {
         // The console must be able to repair a network that has cost the host its quorum.
         Err(error)
-            if matches!(call.from, crate::auth::From::Local { .. })
+            if matches!(call.from, crate::auth::Origin::Local { .. })
                 && error.code != ErrorCode::NotReady =>
         {
             tracing::warn!(
@@ -96,10 +98,11 @@ pub(super) async fn set_at_once(
 
 async fn save(call: &Call, settings: NetworkSettings) -> Result<(), ApiError> {
     let context = &call.context;
+    let (cluster, host) = (context.cluster()?, context.host()?);
     context.system.network_set(settings).await?;
     // The next request may create a network on a new uplink.
-    if let Some((management, host)) = context.system.management().zip(context.host)
-        && let Err(error) = crate::host::network::report(management, context.cluster()?, host).await
+    if let Some(management) = context.system.management()
+        && let Err(error) = crate::host::network::report(management, cluster, host).await
     {
         tracing::warn!(
             error = error.message,
@@ -120,7 +123,7 @@ pub(super) async fn system_network_status(call: Call) -> Result<Reply, ApiError>
 
 pub(super) async fn host_network_test(call: Call) -> Result<Reply, ApiError> {
     this_host(&call)?;
-    let context = &call.context;
+    let (context, services) = (&call.context, call.services()?);
     let mut targets = Vec::new();
     // A simulated host has no network of its own.
     if let Some(network) = context.system.management().map(|it| it.state()) {
@@ -131,11 +134,11 @@ pub(super) async fn host_network_test(call: Call) -> Result<Reply, ApiError> {
         for server in network.dns {
             add(Probe::Dns, server.to_string(), 53, None);
         }
-        for server in context.services.options.iter().flat_map(ntp::servers) {
+        for server in ntp::servers(&services.options) {
             add(Probe::Ntp, server, 123, None);
         }
-        context.cluster()?.read(|state| {
-            for host in state.hosts().filter(|it| Some(it.id) != context.host) {
+        services.cluster.read(|state| {
+            for host in state.hosts().filter(|it| it.id != services.host) {
                 if let Some(at) = host.peer.as_ref().map(|it| it.address) {
                     let name = Some(host.name.clone());
                     add(Probe::Connect, at.ip().to_string(), at.port(), name);

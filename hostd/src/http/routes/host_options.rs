@@ -1,9 +1,9 @@
 //! A host's options, routing and clock. Requests are forwarded to the host that they name.
 
+use api::ApiError;
 use api::host_network::HostRouting;
 use api::host_options::HostOptions;
 use api::host_performance::CpuPolicy;
-use api::{ApiError, ErrorCode};
 use hostd_sys::tasks::spawn_blocking;
 
 use super::hosts::here;
@@ -13,16 +13,7 @@ use crate::http::error::internal;
 
 fn store(call: &Call) -> Result<&Options, ApiError> {
     here(call)?;
-    let options = call.context.services.options.as_ref();
-    options.ok_or_else(not_installed)
-}
-
-fn not_installed() -> ApiError {
-    ApiError::new(
-        ErrorCode::NotInstalled,
-        "this host stores no options",
-        "install it first",
-    )
+    Ok(&call.services()?.options)
 }
 
 pub(super) async fn host_options_get(call: Call) -> Result<Reply, ApiError> {
@@ -71,8 +62,7 @@ pub(super) async fn host_performance_set(call: Call) -> Result<Reply, ApiError> 
 }
 
 async fn performance(call: Call, wanted: Option<CpuPolicy>) -> Result<Reply, ApiError> {
-    let host = call.context.services.performance.clone();
-    let host = host.ok_or_else(not_installed)?;
+    let host = call.services()?.performance.clone();
     let work = move || {
         let applied = wanted.map_or(Ok(()), |policy| host.set(policy));
         applied.map(|()| host.status())

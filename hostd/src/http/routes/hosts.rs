@@ -14,11 +14,11 @@ use tokio::sync::watch;
 
 use super::images::counted;
 use super::system::go_down;
-use crate::cluster::Cluster;
 use crate::host::receiving::UPDATE_LEN_MAX;
 use crate::http::call::{Call, Reply};
-use crate::http::elsewhere::moved;
+use crate::http::context::Services;
 use crate::http::error::{internal, not_found};
+use crate::http::forwarding::moved;
 
 /// A host as the API shows it, with its part in agreement.
 pub(super) fn view(call: &Call) -> Result<impl Fn(&State, &HostRecord) -> Host, ApiError> {
@@ -121,8 +121,9 @@ pub(super) async fn host_loss_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 /// Whether the other hosts would lose their quorum without this one.
-pub(super) async fn holds_quorum(call: &Call, cluster: &Cluster, host: HostId) -> bool {
-    let staying = crate::http::going_down::staying(&call.context, cluster).await;
+pub(super) async fn holds_quorum(services: &Services) -> bool {
+    let (cluster, host) = (&services.cluster, services.host);
+    let staying = crate::http::going_down::staying(services).await;
     let voters = cluster.voting().into_iter();
     let voters = Vec::from_iter(voters.filter(|it| it.1 != Voting::Learns).map(|it| it.0));
     let left = voters
@@ -146,7 +147,7 @@ pub(super) fn here(call: &Call) -> Result<String, ApiError> {
     let reference = call.reference("host")?;
     let (host, _) = call.look(|state| state.host_ref(&reference).map(|host| host.id))?;
     match host {
-        Some(host) if Some(host) == call.context.host => Ok(reference.to_string()),
+        Some(host) if host == call.context.host()? => Ok(reference.to_string()),
         Some(_) => Err(moved()),
         None => Err(not_found("host", &reference)),
     }

@@ -139,7 +139,7 @@ pub(super) async fn image_download(call: Call) -> Result<Reply, ApiError> {
             "deploy a VM from its template, and export that VM",
         ));
     }
-    let file = call.context.images.content(image.id).await;
+    let file = call.services()?.images.content(image.id).await;
     let file = file.map_err(|fault| internal("the image could not be read", &fault.cause))?;
     let bytes = ReaderStream::with_capacity(tokio::fs::File::from_std(file), CHUNK_LEN);
     let mut response = Response::new(Body::from_stream(bytes));
@@ -152,7 +152,7 @@ pub(super) async fn image_download(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn image_upload_get(call: Call) -> Result<Reply, ApiError> {
     let image = awaiting_upload(&call)?;
-    let received_bytes = call.context.images.received_bytes(image.id);
+    let received_bytes = call.services()?.images.received_bytes(image.id);
     Reply::json(&UploadStatus { received_bytes }, None)
 }
 
@@ -193,7 +193,7 @@ pub(super) async fn image_upload(mut call: Call) -> Result<Reply, ApiError> {
         offset..image.size_bytes,
         progress,
     ));
-    let store = &call.context.images;
+    let store = &call.services()?.images;
     let received = store.resume(image.id, promise, offset, bytes).await;
     reporter.abort();
     let found = match received {

@@ -8,7 +8,7 @@ use hostd_state::State;
 use hostd_state::jobs::imports::{ImportChange, Inspections};
 use hostd_sys::tasks::spawn_blocking;
 
-use super::import_sources::{import_command, import_service, import_source};
+use super::import_sources::{import_command, import_source};
 use super::time_zones;
 use crate::http::call::{Call, Reply, object_of};
 use crate::http::error::internal;
@@ -35,7 +35,7 @@ async fn dry_run_inputs(
     spec: &ImportPlanCreate,
 ) -> Result<(Vec<ImportSourceVm>, Inspections, State), ApiError> {
     let source = import_source(call, &spec.source)?;
-    let imports = import_service(call)?;
+    let imports = &call.services()?.imports;
     let (listed, found) = Box::pin(imports.inspect_selection(source.id, spec)).await?;
     Ok((listed, found, call.look(State::clone)?.0))
 }

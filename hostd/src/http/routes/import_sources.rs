@@ -13,19 +13,12 @@ use hostd_state::jobs::imports::ImportChange;
 use hostd_state::records::imports::{SourceRecord, SourceSnapshot};
 
 use crate::http::call::{Call, Reply, object_of};
-use crate::http::context::not_installed;
 use crate::http::error::not_found;
-use crate::imports::Imports;
 
 pub(super) fn import_command(change: ImportChange) -> Command {
     Command::Import {
         change: Box::new(change),
     }
-}
-
-pub(super) fn import_service(call: &Call) -> Result<&Imports, ApiError> {
-    let imports = call.context.services.imports.as_deref();
-    imports.ok_or_else(not_installed)
 }
 
 pub(super) fn import_source(call: &Call, reference: &Ref) -> Result<SourceRecord, ApiError> {
@@ -53,7 +46,7 @@ pub(super) async fn import_source_get(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn import_source_probe(call: Call) -> Result<Reply, ApiError> {
     let request: ImportSourceProbe = call.body()?;
-    let fingerprint = import_service(&call)?.probe(&request.url).await?;
+    let fingerprint = call.services()?.imports.probe(&request.url).await?;
     let fingerprint = fingerprint.to_string();
     Reply::json(&ImportSourceCertificate { fingerprint }, None)
 }
@@ -63,7 +56,7 @@ pub(super) async fn import_source_create(call: Call) -> Result<Reply, ApiError> 
     let record = SourceRecord::new(ImportSourceId::mint(), &spec)?;
     let change = ImportChange::SourceCreate {
         source: record.id,
-        product: import_service(&call)?.try_login(&record).await?,
+        product: call.services()?.imports.try_login(&record).await?,
         spec,
     };
     save(&call, record.name.as_str(), change).await
@@ -81,7 +74,7 @@ pub(super) async fn import_source_update(call: Call) -> Result<Reply, ApiError> 
     let mut product = None;
     if access != ImportSourceUpdate::default() {
         let new = old.updated(&access)?;
-        product = Some(import_service(&call)?.try_login(&new).await?);
+        product = Some(call.services()?.imports.try_login(&new).await?);
     }
     let change = ImportChange::SourceUpdate {
         source: old.id,
@@ -102,14 +95,14 @@ pub(super) async fn import_source_delete(call: Call) -> Result<Reply, ApiError> 
 
 pub(super) async fn import_source_vm_list(call: Call) -> Result<Reply, ApiError> {
     let source = import_source(&call, &call.reference("source")?)?;
-    let vms = import_service(&call)?.list_vms(source.id).await?;
+    let vms = call.services()?.imports.list_vms(source.id).await?;
     call.page(vms, call.context.cluster()?.revision(), usize::MAX)
 }
 
 pub(super) async fn import_source_check(call: Call) -> Result<Reply, ApiError> {
     let request: ImportSourceCheck = call.body()?;
     let source = import_source(&call, &call.reference("source")?)?;
-    let (imports, version) = (import_service(&call)?, &call.context.version);
+    let (imports, version) = (&call.services()?.imports, &call.context.version);
     let report = imports.check_source(&source, &request, version).await?;
     Reply::json(&report, None)
 }

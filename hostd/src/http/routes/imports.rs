@@ -65,6 +65,7 @@ pub(super) async fn vm_import_preview(call: Call) -> Result<Reply, ApiError> {
     let preview = VmImportPreview {
         disk_sizes: volumes.map(|volume| volume.size).collect(),
         warnings: warnings(&state, &appliance, &request, record),
+        property_warnings: property_warnings(&appliance, &request).collect(),
         vm,
     };
     Reply::json(&preview, revision)
@@ -121,17 +122,24 @@ fn warnings(state: &State, source: &Appliance, request: &VmImport, vm: &VmRecord
             format!("the default deployment configuration `{id}` was used; the others are {others}")
         }));
     }
-    for property in &source.properties {
-        let key = &property.key;
-        match property_value(source, request, property) {
-            None => warnings.push(format!(
-                "property `{key}` is empty: only vCenter can compute it"
-            )),
-            Some(value) if value.is_empty() && property.min.is_some_and(|min| min > 0) => {
-                warnings.push(format!("property `{key}` is required, but has no value"));
-            }
-            Some(_) => {}
-        }
-    }
+    warnings.extend(property_warnings(source, request).map(|(_, warning)| warning));
     warnings
+}
+
+/// The key of each property that lacks a value, with its warning.
+fn property_warnings(
+    source: &Appliance,
+    request: &VmImport,
+) -> impl Iterator<Item = (String, String)> {
+    source.properties.iter().filter_map(move |property| {
+        let problem = match property_value(source, request, property) {
+            None => "is empty: only vCenter can compute it",
+            Some(value) if value.is_empty() && property.min.is_some_and(|min| min > 0) => {
+                "is required, but has no value"
+            }
+            Some(_) => return None,
+        };
+        let key = &property.key;
+        Some((key.clone(), format!("property `{key}` {problem}")))
+    })
 }

@@ -21,9 +21,8 @@ use super::setup::{fresh_secret, prove_setup};
 use super::tokens::capped_expiry;
 use crate::auth::token;
 use crate::http::call::{Call, Reply};
-use crate::http::error::{bad_request, internal, not_found};
+use crate::http::error::{bad_request, not_found};
 use crate::http::purging;
-use crate::joining::Joining;
 
 /// What throttles those who ask to join: it has no name of its own, and names have no space.
 const JOIN: &str = "to join";
@@ -33,7 +32,7 @@ const REQUEST_LEN_MAX: usize = 32 * 1024;
 const CLAIM_LEN_MIN: usize = 32;
 
 pub(super) async fn system_join_get(call: Call) -> Result<Reply, ApiError> {
-    Reply::json(&joining_of(&call)?.status(), None)
+    Reply::json(&call.services()?.joining.status(), None)
 }
 
 pub(super) async fn system_join(call: Call) -> Result<Reply, ApiError> {
@@ -43,7 +42,7 @@ pub(super) async fn system_join(call: Call) -> Result<Reply, ApiError> {
     prove_owner(&call, &to, request.setup_token.as_ref()).await?;
     // Before it begins: once this host is let in, its own trail has ended.
     call.note(&to, "ok").await?;
-    let joining = joining_of(&call)?;
+    let joining = &call.services()?.joining;
     joining.start(request.to).await?;
     // A caller with only the setup token cannot ask for the status later.
     Reply::json(&joining.first_outcome().await, None)
@@ -73,18 +72,8 @@ pub(super) async fn prove_owner(
 
 pub(super) async fn system_join_cancel(call: Call) -> Result<Reply, ApiError> {
     call.note("join", "ok").await?;
-    let status = joining_of(&call)?.cancel().await?;
+    let status = call.services()?.joining.cancel().await?;
     Reply::json(&status, None)
-}
-
-pub(super) fn joining_of(call: &Call) -> Result<&Joining, ApiError> {
-    call.context.joining.as_ref().ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotImplemented,
-            "this host cannot join a cluster",
-            "wait for a later version",
-        )
-    })
 }
 
 pub(super) async fn host_approve(call: Call) -> Result<Reply, ApiError> {
@@ -119,8 +108,8 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
     })?;
     let id = HostId(id);
     let force = call.query("force") == Some(1);
-    let remove = async || {
-        let (lost, _) = call.look(|state| joining::lost_with(state, id))?;
+    let remove = async |losses: fn(&hostd_state::State, HostId) -> Vec<String>| {
+        let (lost, _) = call.look(|state| losses(state, id))?;
         let removal = Command::HostRemove { host: id, force };
         // The removal waits for a host that is still purging. Another host loses its data anyway.
         if call
@@ -132,15 +121,13 @@ pub(super) async fn host_remove(call: Call) -> Result<Reply, ApiError> {
         let (revision, _) = call.propose(&object, removal).await?;
         Ok::<_, ApiError>((lost, revision))
     };
-    let (lost, revision) = match remove().await {
+    let (lost, revision) = match remove(joining::lost_with).await {
         Err(error) if Problem::reason(&error) == Some(Reason::SoleImages) => {
             // The request's idempotency key and audit record belong to the removal.
             let copy = Command::HostImagesHandOver { host: id };
             call.context.cluster()?.propose(call.meta(), copy).await?;
             // The second request waits for the copies, so no image is lost.
-            let (mut lost, revision) = remove().await?;
-            lost.retain(|it| !it.starts_with("image "));
-            (lost, revision)
+            remove(joining::lost_without_images).await?
         }
         result => result?,
     };
@@ -209,7 +196,7 @@ pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
         )
     })?;
     let address = address.trim_start_matches("https://").to_owned();
-    let fingerprint = fingerprint(&call)?;
+    let fingerprint = call.services()?.tls.fingerprint().to_string();
     let (secret, hash) = fresh_secret()?;
     let lifetime = Duration::from_secs(u64::from(hours) * 3600);
     let (expires_at, expiry_capped) = capped_expiry(&call, lifetime);
@@ -247,12 +234,6 @@ pub(super) async fn join_token_create(call: Call) -> Result<Reply, ApiError> {
         },
         revision,
     )
-}
-
-fn fingerprint(call: &Call) -> Result<String, ApiError> {
-    let tls = call.context.tls.as_ref();
-    let tls = tls.ok_or_else(|| internal("this host has no certificate", &"no TLS"))?;
-    Ok(tls.fingerprint().to_string())
 }
 
 pub(super) async fn join_token_delete(call: Call) -> Result<Reply, ApiError> {
@@ -341,8 +322,6 @@ fn answer(
 
 /// What a member has to know.
 fn welcome(call: &Call, state: &State) -> Result<JoinAnswer, ApiError> {
-    let tls = call.context.tls.as_ref();
-    let tls = tls.ok_or_else(|| internal("this host has no certificate authority", &"no TLS"))?;
     let members = state.hosts().filter_map(|host| {
         let peer = host.peer.as_ref()?;
         Some(Member {
@@ -355,6 +334,6 @@ fn welcome(call: &Call, state: &State) -> Result<JoinAnswer, ApiError> {
     });
     Ok(JoinAnswer::Welcome {
         members: members.collect(),
-        authority: tls.authority_pem(),
+        authority: call.services()?.tls.authority_pem(),
     })
 }

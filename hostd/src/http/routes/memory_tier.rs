@@ -14,7 +14,8 @@ use crate::http::error::internal;
 pub(super) async fn host_memory_tier_set(call: Call) -> Result<Reply, ApiError> {
     let spec: MemoryTierSet = call.body()?;
     here(&call)?;
-    let (present, _) = call.look(|state| state.host(call.context.host?)?.memory_tier.clone())?;
+    let host = call.context.host()?;
+    let (present, _) = call.look(|state| state.host(host)?.memory_tier.clone())?;
     // The tier's own disk is neither blank nor unused.
     if present.is_none_or(|tier| tier.disk != spec.disk) {
         let system = call.context.system.clone();

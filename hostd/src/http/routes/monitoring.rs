@@ -108,11 +108,5 @@ pub(super) async fn syslog_delete(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) fn monitor(call: &Call) -> Result<&Monitor, ApiError> {
-    call.context.services.monitor.as_deref().ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotImplemented,
-            "this host does not run the monitor",
-            "use another host",
-        )
-    })
+    Ok(&call.services()?.monitor)
 }

@@ -126,10 +126,7 @@ pub(super) async fn network_vpn_get(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn network_vpn_set(call: Call) -> Result<Reply, ApiError> {
-    let default_host = call
-        .context
-        .host
-        .ok_or_else(|| internal("could not enable the VPN", &"the host has no ID"))?;
+    let default_host = call.context.host()?;
     let change = ServiceChange::SetVpn {
         spec: call.body()?,
         default_host,

@@ -11,7 +11,7 @@ use hostd_state::{Command, State};
 use hostd_sys::tasks::spawn_blocking;
 use tokio::time::timeout;
 
-use super::joining::{joining_of, prove_owner};
+use super::joining::prove_owner;
 use super::setup::{password_proves, wrong_password};
 use super::totp::verify_code;
 use crate::auth::audit;
@@ -29,8 +29,7 @@ const CHUNK_WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) async fn backup_create(call: Call) -> Result<Reply, ApiError> {
     let BackupCreate { passphrase } = call.body()?;
-    let tls = call.context.tls.as_ref();
-    let tls = tls.ok_or_else(|| internal("this host has no certificate authority", &"no TLS"))?;
+    let tls = &call.services()?.tls;
     // Agreed on before anything leaves, so the backup has this, too, and all that was acknowledged before.
     call.note("cluster", "ok").await?;
     let cluster = call.context.cluster()?;
@@ -48,7 +47,7 @@ pub(super) async fn backup_create(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn system_restore(mut call: Call) -> Result<Reply, ApiError> {
     let backup = receive_backup(&mut call).await?;
     let record = record(&call, "cluster");
-    let lost = joining_of(&call)?.restore(backup, record).await?;
+    let lost = call.services()?.joining.restore(backup, record).await?;
     Reply::json(&Founded { lost }, None)
 }
 
@@ -136,7 +135,7 @@ pub(super) async fn system_recover(call: Call) -> Result<Reply, ApiError> {
     if call.caller.role() != Some(Role::Admin) {
         record.who = administrator(&call, admin, code).await?;
     }
-    let lost = joining_of(&call)?.recover(&give_up, record).await?;
+    let lost = call.services()?.joining.recover(&give_up, record).await?;
     Reply::json(&Founded { lost }, None)
 }
 

@@ -73,14 +73,13 @@ async fn run(call: Call, kind: RecoveryKind) -> Result<Reply, ApiError> {
     let site = site.ok_or_else(|| not_found("plan", &object))?;
     let object = audited_selection(object, &request.vms, request.planned.then_some("planned"));
     if request.planned || kind == RecoveryKind::Failback {
-        catch_up(&call, site).await;
+        catch_up(&call, site).await?;
     }
     let accepts_loss = std::mem::take(&mut request.unplanned) || request.at.is_some();
     if kind == RecoveryKind::Failover
         && !request.planned
         && !accepts_loss
-        && let Some(server) = &call.context.services.sites
-        && Box::pin(server.backups.answers(site)).await
+        && Box::pin(call.services()?.backups.answers(site)).await
     {
         return Err(ApiError::new(
             api::ErrorCode::ConsentRequired,

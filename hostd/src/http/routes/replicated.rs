@@ -1,7 +1,5 @@
 //! The replicated pool, and the permission that its hosts need to stop.
 
-use std::sync::Arc;
-
 use api::ApiError;
 use api::ids::{HostId, PoolDiskId, PoolId, TaskId};
 use api::names::Name;
@@ -12,13 +10,8 @@ use hostd_state::transitions::pools::replicated::plan::{self, Offers, Selection}
 use hostd_state::transitions::pools::replicated::{ReplicationChange, recovery};
 
 use crate::http::call::{Call, Reply};
-use crate::http::context::not_installed;
 use crate::http::error::internal;
-use crate::replicated::{Replicator, StopRequest, command};
-
-fn replicator(call: &Call) -> Result<&Arc<Replicator>, ApiError> {
-    (call.context.services.replicator.as_ref()).ok_or_else(not_installed)
-}
+use crate::replicated::{StopRequest, command};
 
 fn new_keys() -> Result<CephKeys, ApiError> {
     crate::storage::replicated::new_keys().map_err(|it| internal("could not create keys", &it))
@@ -29,7 +22,7 @@ async fn select(call: &Call, disks: Vec<DiskChoice>) -> Result<Selection, ApiErr
     // Removing a disk must work while that disk hangs.
     let offers = match disks.is_empty() {
         true => Offers::new(),
-        false => replicator(call)?.offers().await?,
+        false => call.services()?.replicator.offers().await?,
     };
     let request = ReplicationPlanRequest {
         disks,
@@ -66,14 +59,14 @@ pub(super) async fn create_pool(
         network: selection.network,
         disks: selection.new_disks(PoolDiskId::mint),
         addresses: selection.addresses,
-        voters: replicator(&call)?.voters().into_iter().collect(),
+        voters: call.services()?.replicator.voters().into_iter().collect(),
     };
     accept(&call, (PoolId::mint(), name.as_str()), change).await
 }
 
 pub(super) async fn pool_plan(call: Call) -> Result<Reply, ApiError> {
     let request: ReplicationPlanRequest = call.body()?;
-    let offers = replicator(&call)?.offers().await?;
+    let offers = call.services()?.replicator.offers().await?;
     let (plan, revision) = call.look(|state| plan::preview(state, &offers, &request))?;
     Reply::json(&plan?, revision)
 }
@@ -103,7 +96,7 @@ pub(super) async fn pool_disks_change(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn pool_recover(call: Call) -> Result<Reply, ApiError> {
     let request: PoolRecover = call.body()?;
-    let offers = replicator(&call)?.offers().await?;
+    let offers = call.services()?.replicator.offers().await?;
     let fresh = (TaskId::mint(), new_keys()?);
     let (prepared, _) = call.look(|state| recovery::prepare(state, &offers, &request, fresh))?;
     let (pool, recovery) = prepared?;
@@ -118,13 +111,13 @@ pub(super) async fn pool_recover(call: Call) -> Result<Reply, ApiError> {
 }
 
 /// Refuses to take a host out of service while the replicated pool needs it, unless the request
-/// is forced. The installer has no pool.
+/// is forced.
 pub(super) async fn permit_stop(
     call: &Call,
     host: Option<HostId>,
     is_power_action: bool,
 ) -> Result<(), ApiError> {
-    let Some((replicator, host)) = call.context.services.replicator.as_ref().zip(host) else {
+    let Some(host) = host else {
         return Ok(());
     };
     let request = StopRequest {
@@ -132,5 +125,5 @@ pub(super) async fn permit_stop(
         is_power_action,
         force: call.query("force") == Some(1),
     };
-    replicator.permit_stop(request).await
+    call.services()?.replicator.permit_stop(request).await
 }

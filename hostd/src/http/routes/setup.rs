@@ -23,7 +23,7 @@ const SETUP: &str = "<setup token>";
 
 pub(super) async fn setup_get(call: Call) -> Result<Reply, ApiError> {
     let done = call.context.setup_done();
-    let shown = call.caller == Caller::Console && !done && call.context.cluster.is_some();
+    let shown = call.caller == Caller::Console && !done && call.context.installed().is_some();
     let token = if shown {
         call.context.auth.setup_token.show()
     } else {

@@ -17,9 +17,7 @@ use tracing::{info, warn};
 use crate::auth::token;
 use crate::http::call::{Call, Reply};
 use crate::http::context::Context;
-use crate::http::site_peers::{
-    HTTPS_PORT, new_secret, own_access, own_address, own_fingerprint, server,
-};
+use crate::http::site_peers::{HTTPS_PORT, new_secret, own_access, own_address, own_fingerprint};
 use crate::protection::sites::PairingCode;
 
 /// Leaves time for the pairing before a client gives up.
@@ -82,7 +80,7 @@ fn parse_code(text: &str, own_fingerprint: &str) -> Result<PairingCode, ApiError
 
 /// The API addresses of this host and of the others, except witnesses.
 async fn host_addresses(context: &Context) -> Result<Vec<String>, ApiError> {
-    let (here, backups) = (context.host()?, &server(context)?.backups);
+    let (here, backups) = (context.host()?, &context.services()?.backups);
     let others: Vec<_> = context.read(|state| {
         let others = state.hosts().filter(|it| it.id != here && !it.witness);
         let known = others.filter_map(|it| Some((it.id, it.peer.as_ref()?.address.ip())));
@@ -126,7 +124,7 @@ async fn wait_for_repository(context: &Context, task: TaskId) -> Result<(), ApiE
 }
 
 async fn pair(context: &Context, site: SiteId, code: PairingCode) -> Result<(), ApiError> {
-    let (backups, own) = (&server(context)?.backups, own_access(context, site)?);
+    let (backups, own) = (&context.services()?.backups, own_access(context, site)?);
     let peer = backups.redeem(code, &own).await.map_err(|error| {
         ApiError::new(
             ErrorCode::Invalid,
@@ -147,7 +145,7 @@ async fn pair(context: &Context, site: SiteId, code: PairingCode) -> Result<(), 
 
 async fn undo(call: &Call, site: SiteId, name: &str, code: ErrorCode) -> Result<(), ApiError> {
     if call.context.read(|state| state.site(site).is_some()) {
-        let backups = &server(&call.context)?.backups;
+        let backups = &call.services()?.backups;
         backups.change_site(SiteChange::Delete { site }).await?;
     }
     call.note(name, &code_name(code)).await

@@ -55,7 +55,7 @@ pub(super) async fn site_sync(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn site_reprotect(call: Call) -> Result<Reply, ApiError> {
-    catch_up(&call, site_of(&call)?.0).await;
+    catch_up(&call, site_of(&call)?.0).await?;
     let change = |site, selection| SiteChange::Reprotect { site, selection };
     change_replicas(call, change).await
 }
@@ -71,16 +71,15 @@ pub(super) async fn site_allow_start(call: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn site_release(call: Call) -> Result<Reply, ApiError> {
-    catch_up(&call, site_of(&call)?.0).await;
+    catch_up(&call, site_of(&call)?.0).await?;
     let change = |site, selection| SiteChange::Release { site, selection };
     change_replicas(call, change).await
 }
 
 /// For requests that depend on the roles at the other site.
-pub(super) async fn catch_up(call: &Call, site: SiteId) {
-    if let Some(server) = &call.context.services.sites {
-        Box::pin(server.backups.catch_up_with(site)).await;
-    }
+pub(super) async fn catch_up(call: &Call, site: SiteId) -> Result<(), ApiError> {
+    Box::pin(call.services()?.backups.catch_up_with(site)).await;
+    Ok(())
 }
 
 async fn change_replicas(

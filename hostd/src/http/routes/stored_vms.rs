@@ -11,7 +11,6 @@ use hostd_state::{Command, Fault, Meta, State};
 use tokio::time::Instant;
 
 use crate::http::call::{Call, Reply};
-use crate::http::context::not_installed;
 use crate::http::error::not_found;
 use crate::http::transient;
 use crate::storage::pools::HostVolumes;
@@ -25,7 +24,7 @@ pub(super) async fn pool_vm_list(call: Call) -> Result<Reply, ApiError> {
     list.items = items;
     list.items.dedup_by_key(|it| it.id);
     if list.items.is_empty() {
-        match volumes(&call)?.other_pools(pool).await {
+        match call.services()?.volumes.other_pools(pool).await {
             Ok(others) => list.other_pools = others,
             Err(fault) => (list.unreadable).push(format!("other clusters' pools: {}", fault.cause)),
         }
@@ -64,7 +63,7 @@ pub(super) async fn pool_vm_register(call: Call) -> Result<Reply, ApiError> {
             let state;
             (state, reply.warnings) = result?;
             if !is_dry {
-                reclaim_snapshots(volumes(&call)?, &state, id).await?;
+                reclaim_snapshots(&call.services()?.volumes, &state, id).await?;
             }
         }
     }
@@ -82,7 +81,10 @@ async fn read(
     let reference = call.reference("pool")?;
     let (pool, _) = call.look(|state| Some(state.pool_ref(&reference)?.id))?;
     let pool = pool.ok_or_else(|| not_found("pool", &reference))?;
-    let (found, mut all) = (volumes(call)?.definitions(pool, None).await, Vec::new());
+    let (found, mut all) = (
+        call.services()?.volumes.definitions(pool, None).await,
+        Vec::new(),
+    );
     for (volume, definition) in found.map_err(unavailable)? {
         match definition {
             Ok(definition) => all.push(definition),
@@ -104,7 +106,7 @@ async fn omit_outdated(
     let order = |it: &Definition| (it.recoveries, it.revision);
     for other in pools.iter().filter(|it| it.id != pool) {
         // The outage of one pool must not hold up the recovery from another.
-        let found = volumes(call)?.definitions(other.id, None).await;
+        let found = call.services()?.volumes.definitions(other.id, None).await;
         for new in found.iter().flat_map(|it| it.values().flatten()) {
             let (vm, count) = (new.contents.vm, stored.len());
             if call.look(|state| state.stored_vm(new).is_some())?.0 {
@@ -134,10 +136,6 @@ async fn reclaim_snapshots(volumes: &HostVolumes, state: &State, vm: VmId) -> Re
         }
     }
     Ok(())
-}
-
-fn volumes(call: &Call) -> Result<&HostVolumes, ApiError> {
-    (call.context.services.volumes.as_ref()).ok_or_else(not_installed)
 }
 
 fn unavailable(fault: Fault) -> ApiError {

@@ -24,8 +24,8 @@ use crate::archive::archive;
 use crate::host::time::utc;
 use crate::http::call::{Call, Reply};
 use crate::http::crash::{octets, vmm_log};
-use crate::http::elsewhere::asked_by_host;
 use crate::http::error::internal;
+use crate::http::forwarding::internal_request;
 
 const FILE_WITHIN: Duration = Duration::from_secs(10);
 const HOST_WITHIN: Duration = Duration::from_secs(30);
@@ -146,13 +146,12 @@ async fn of_cluster(call: &Call) -> Result<Vec<u8>, String> {
 }
 
 async fn of_host(call: &Call, host: HostId) -> Result<Vec<u8>, String> {
-    if call.context.host == Some(host) {
+    let services = call.services().map_err(|it| it.message)?;
+    if services.host == host {
         return of_this_host(call).await;
     }
-    let others = call.context.others.as_ref();
-    let others = others.ok_or("this host has no peers")?;
-    let request = asked_by_host(&table::host_support_bundle_get.info, host)?;
-    let reply = others.send(host, request).await?;
+    let request = internal_request(&table::host_support_bundle_get.info, host)?;
+    let reply = services.others.send(host, request).await?;
     match reply.status() {
         StatusCode::OK => bytes_of(Body::new(reply.into_body())).await,
         StatusCode::NOT_FOUND => Err("the host's version has no support bundles".to_owned()),
@@ -162,34 +161,33 @@ async fn of_host(call: &Call, host: HostId) -> Result<Vec<u8>, String> {
 
 async fn of_this_host(call: &Call) -> Result<Vec<u8>, String> {
     let context = &call.context;
-    let host = context.host().map_err(|it| it.message)?;
+    let services = call.services().map_err(|it| it.message)?;
+    let (host, monitor) = (services.host, services.monitor.clone());
     let label = context.read(|state| state.host(host).map(|it| label(host, &it.name)));
     let mut files = replies(call, HOST_FILES).await;
     let log = log_text(&context.system.logs(None));
     files.push(("host.log".to_owned(), Ok(log.into_bytes())));
-    match context.vms.vmm_logs() {
+    match services.vms.vmm_logs() {
         Ok(vms) => files.extend(vms.into_iter().map(|vm| {
             let log = vmm_log(call, vm).map_err(|it| it.message);
             (format!("vmm/{vm}.log"), log.map(String::into_bytes))
         })),
         Err(error) => files.push(("vmm".to_owned(), Err(error.to_string()))),
     }
-    let loops = serde_json::to_vec(&context.services.loops.status());
+    let loops = serde_json::to_vec(&services.loops.status());
     files.push(("loops.json".to_owned(), loops.map_err(|it| it.to_string())));
-    if let Some(monitor) = context.services.monitor.clone() {
-        let evidence = spawn_blocking(move || monitor.health.evidence());
-        // Reading the archived crashes hangs if the system disk does.
-        match tokio::time::timeout(FILE_WITHIN, evidence).await {
-            Ok(Ok(evidence)) => {
-                for (name, content) in evidence {
-                    files.push((name, content.map(String::into_bytes)));
-                }
+    let evidence = spawn_blocking(move || monitor.health.evidence());
+    // Reading the archived crashes hangs if the system disk does.
+    match tokio::time::timeout(FILE_WITHIN, evidence).await {
+        Ok(Ok(evidence)) => {
+            for (name, content) in evidence {
+                files.push((name, content.map(String::into_bytes)));
             }
-            _ => files.push((
-                "kernel.log".to_owned(),
-                Err("reading did not finish".to_owned()),
-            )),
         }
+        _ => files.push((
+            "kernel.log".to_owned(),
+            Err("reading did not finish".to_owned()),
+        )),
     }
     let folder = label.unwrap_or_else(|| host.to_string());
     compress(format!("{folder}/"), files).await
@@ -222,7 +220,7 @@ async fn reply(call: &Call, endpoint: &'static Info) -> Result<Vec<u8>, String> 
     let body = match handler(inner).await.map_err(|it| it.message)? {
         Reply::Json { body, .. } => Body::from(body),
         Reply::Text { body, .. } => Body::from(body),
-        Reply::Raw(response) | Reply::Elsewhere(response) => response.into_body(),
+        Reply::Raw(response) | Reply::Forwarded(response) => response.into_body(),
         Reply::Empty { .. } => Body::empty(),
     };
     bytes_of(body).await

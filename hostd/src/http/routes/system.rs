@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use api::endpoints::List;
-use api::system::{Health, LogLine, Mode, NetworkSettings, PowerAction, PowerRequest};
+use api::system::{Health, LogLine, NetworkSettings, PowerAction, PowerRequest};
 use api::units::Mib;
 use api::{ApiError, ErrorCode, FaultCode};
 
@@ -14,14 +14,10 @@ use crate::metrics::{self, VmCounters};
 pub(super) async fn health_get(call: Call) -> Result<Reply, ApiError> {
     let context = &call.context;
     // It serves, and commands can be decided.
-    let ready = match (&context.cluster, context.mode) {
-        (_, Mode::Install) => true,
-        (Some(cluster), Mode::Run) => cluster.is_ready(),
-        (None, Mode::Run) => false,
-    };
+    let ready = context.installed().is_none_or(|it| it.cluster.is_ready());
     Reply::json(
         &Health {
-            mode: context.mode,
+            mode: context.api_mode(),
             version: context.version.clone(),
             ready,
         },
@@ -39,31 +35,25 @@ pub(super) async fn openapi_get(_: Call) -> Result<Reply, ApiError> {
 }
 
 pub(super) async fn metrics_get(call: Call) -> Result<Reply, ApiError> {
-    let context = &call.context;
+    let (context, services) = (&call.context, call.services()?);
     let (vms, _) = call.look(|state| {
-        let mine = state.live_vms().filter(|vm| Some(vm.host) == context.host);
+        let mine = state.live_vms().filter(|vm| vm.host == services.host);
         mine.map(|vm| (vm.id, state.qualified_name(vm)))
             .collect::<Vec<_>>()
     })?;
     // Each has a second to answer; all are asked at once.
     let counted = vms.into_iter().map(|(id, vm)| async move {
-        let counters = context.vms.counters(id).await;
+        let counters = services.vms.counters(id).await;
         VmCounters { vm, counters }
     });
     let counted = futures_util::future::join_all(counted).await;
-    let leader = context.cluster()?.leader();
-    context
-        .metrics
-        .leads(leader.is_some() && leader == context.host);
+    let is_leader = services.cluster.leader() == Some(services.host);
+    context.metrics.leads(is_leader);
     let (text, _) = call.look(|state| context.metrics.text(state, &counted))?;
-    let mut body = text.map_err(|e| internal("could not encode the metrics", &e))?;
-    if let Some(monitor) = context.services.monitor.as_ref() {
-        let usage = monitor.metrics().await;
-        body.insert_str(
-            0,
-            &usage.map_err(|e| internal("could not encode the metrics", &e))?,
-        );
-    }
+    let failed = |error: &dyn std::fmt::Display| internal("could not encode the metrics", error);
+    let text = text.map_err(|error| failed(&error))?;
+    let usage = services.monitor.metrics().await;
+    let body = usage.map_err(|error| failed(&error))? + &text;
     Ok(Reply::Text {
         content_type: metrics::CONTENT_TYPE,
         body,
@@ -73,26 +63,18 @@ pub(super) async fn metrics_get(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn system_get(call: Call) -> Result<Reply, ApiError> {
     let context = &call.context;
     let mut system = context.system.system().await?;
-    system.mode = context.mode;
+    system.mode = context.api_mode();
     system.version = context.version.clone();
-    system.host = context.host;
-    system.fingerprint = context
-        .tls
-        .as_ref()
-        .map(|tls| tls.fingerprint().to_string());
-    // The console shows it.
-    let joining = context.joining.as_ref();
-    let joining = joining.and_then(|joining| joining.status().condition);
-    system.conditions.extend(joining);
-    let options = context.services.options.as_ref();
-    system
-        .conditions
-        .extend(options.and_then(|options| options.clock().condition));
-    if let Some(cluster) = &context.cluster {
+    if let Some(services) = context.installed() {
+        let cluster = &services.cluster;
+        system.host = Some(services.host);
+        system.fingerprint = Some(services.tls.fingerprint().to_string());
+        (system.conditions).extend(services.joining.status().condition);
+        system.conditions.extend(services.options.clock().condition);
         system.conditions.extend(cluster.log_loss_conditions());
         let leader = cluster.leader();
         (system.memory_promised, system.revision) = cluster.read(|state| {
-            let host = context.host.and_then(|host| state.host(host));
+            let host = state.host(services.host);
             system.vms = state.vms_counted();
             system.hosts = state.hosts().count() as u32;
             system.leader = leader.and_then(|id| Some(state.host(id)?.name.clone()));
@@ -133,24 +115,24 @@ pub(super) async fn go_down(call: &Call, request: PowerRequest) -> Result<Reply,
 /// Refuses to reboot or power off this host unless that is safe or forced. The refusal names every
 /// danger, because one `force` accepts them all.
 pub(super) async fn permit_power(call: &Call) -> Result<(), ApiError> {
-    let context = &call.context;
-    let (Some(cluster), Some(host)) = (&context.cluster, context.host) else {
+    let Some(services) = call.context.installed() else {
         return Ok(());
     };
+    let (cluster, host) = (&services.cluster, services.host);
     if call.query("force") == Some(1) {
         return super::replicated::permit_stop(call, Some(host), true).await;
     }
     let mut dangers = Vec::new();
-    if super::hosts::holds_quorum(call, cluster, host).await {
+    if super::hosts::holds_quorum(services).await {
         let danger = "without this host the cluster has no quorum: nothing could be changed, and \
                       protected VMs would pause";
         dangers.push(danger.to_owned());
     }
     dangers.extend(cluster.read(|state| state.pending_writes(host)));
     // A permission must not be recorded for a host that stays.
-    let pool = match &context.services.replicator {
-        Some(replicator) if !dangers.is_empty() => replicator.check_stop(host).await,
-        _ => super::replicated::permit_stop(call, Some(host), true).await,
+    let pool = match dangers.is_empty() {
+        true => super::replicated::permit_stop(call, Some(host), true).await,
+        false => services.replicator.check_stop(host).await,
     };
     match pool {
         Err(error) if error.code == ErrorCode::UnsafeToStop => dangers.push(error.message),
@@ -187,10 +169,6 @@ pub(super) async fn system_network_set(call: Call) -> Result<Reply, ApiError> {
 
 pub(super) async fn system_logs(call: Call) -> Result<Reply, ApiError> {
     let items = call.context.system.logs(call.query("since"));
-    let revision = call
-        .context
-        .cluster
-        .as_ref()
-        .map_or(0, |cluster| cluster.revision());
+    let revision = (call.context.installed()).map_or(0, |it| it.cluster.revision());
     Reply::json(&List::<LogLine> { items, revision }, None)
 }

@@ -17,7 +17,7 @@ use hostd_state::{Command, Feature, Outcome, State};
 use uuid::Uuid;
 
 use super::vms::random_macs;
-use crate::auth::From;
+use crate::auth::Origin;
 use crate::auth::policy::authorize;
 use crate::http::admission::Admission;
 use crate::http::call::{Call, Reply, object_of, task_of};
@@ -46,7 +46,7 @@ pub(super) async fn trash_list(call: Call) -> Result<Reply, ApiError> {
 pub(super) async fn trash_restore(mut call: Call) -> Result<Reply, ApiError> {
     let (reference, mut spec): (Ref, TrashRestore) = (call.reference("entry")?, call.body()?);
     if let Some((revision, outcome)) = call.first_outcome() {
-        return restored(&call, revision, &outcome, Vec::new());
+        return restored(&call, revision, &outcome, Vec::new(), &[]);
     }
     let (entry, name) = call.context.read(|state| {
         let entry = only_entry(&call.admission, state, &reference)?;
@@ -56,16 +56,17 @@ pub(super) async fn trash_restore(mut call: Call) -> Result<Reply, ApiError> {
     })?;
     let (checked, _) = call.look(|state| {
         authorize_restore(&call, state, entry, &mut spec)?;
-        Ok::<_, ApiError>(state.trash_restore_notes(entry.id, &spec))
+        let notes = state.trash_restore_notes(entry.id, &spec);
+        Ok::<_, ApiError>((notes, state.trash_restores(entry.id)))
     })?;
-    let notes = audited(&call, &name, checked).await?;
+    let (notes, objects) = audited(&call, &name, checked).await?;
     let change = TrashChange::Restore {
         id: entry.id,
         spec,
         macs: random_macs(DEVICES_MAX)?,
     };
     let (revision, outcome) = call.propose(&name, change.into()).await?;
-    restored(&call, revision, &outcome, notes)
+    restored(&call, revision, &outcome, notes, &objects)
 }
 
 pub(super) async fn trash_empty(mut call: Call) -> Result<Reply, ApiError> {
@@ -118,8 +119,8 @@ pub(super) async fn delete(
     let (id, name) = call.target(&kind.noun().to_lowercase(), |_, _| None)?;
     let (object, task) = (ObjectId { kind, id }, TaskId::mint());
     // Only the verifier makes requests in a host's name.
-    let is_cleanup =
-        matches!(call.from, From::Peer(_)) && call.look(|state| is_from_verification(state, id))?.0;
+    let is_cleanup = matches!(call.from, Origin::Peer(_))
+        && call.look(|state| is_from_verification(state, id))?.0;
     call.admission.restrictions.no_destroy &= !is_cleanup;
     let (command, _) = call.look(|state| match purges || is_cleanup {
         true => purge(id, task),
@@ -247,16 +248,22 @@ fn restored(
     revision: u64,
     outcome: &Outcome,
     notes: Vec<String>,
+    objects: &[ObjectId],
 ) -> Result<Reply, ApiError> {
     let id = object_of(outcome)?;
     let view = call.now("object", |state| {
         let views = |kind| matches!(call.admission.find(state, kind, &Ref::Id(id)), Ok(Some(_)));
         let kind = ObjectKind::ALL.iter().copied().find(|kind| views(*kind))?;
         let name = state.object(kind, id)?.name.clone();
+        let others = objects.iter().filter(|it| it.id != id).filter_map(|it| {
+            let name = state.object(it.kind, it.id)?.name;
+            Some(format!("{} `{name}`", it.kind.noun()))
+        });
         Some(TrashRestored {
             id,
             kind,
             name,
+            also_restored: others.collect(),
             notes,
         })
     })?;

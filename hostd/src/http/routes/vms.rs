@@ -40,7 +40,7 @@ fn with_addresses(context: &Context, state: &State, mut view: Vm) -> Vm {
     for nic in &mut view.nics {
         let assigned = state.overlay_address(&nic.mac).map(|ip| ip.to_string());
         nic.assigned_address = state.assigned_address(&nic.mac).map(|ip| ip.to_string());
-        nic.address = assigned.or_else(|| context.vms.leased_address(&nic.mac));
+        nic.address = assigned.or_else(|| context.installed()?.vms.leased_address(&nic.mac));
     }
     view
 }
@@ -297,7 +297,7 @@ pub(super) async fn vm_memory_target_set(call: Call) -> Result<Reply, ApiError> 
     if !is_up {
         return Err(nobody("the VM is not running".to_owned()));
     }
-    let left = call.context.vms.leave_memory(vm, memory.0).await;
+    let left = call.services()?.vms.leave_memory(vm, memory.0).await;
     left.map_err(nobody)?;
     call.note(&name, "ok").await?;
     Ok(Reply::Empty { revision: None })
@@ -311,7 +311,7 @@ pub(super) async fn vm_renew(call: Call) -> Result<Reply, ApiError> {
     })?;
     let (vm, name, checked) = found.0.ok_or_else(|| not_found("vm", &reference))?;
     checked?;
-    let renewed = call.context.vms.renew(vm).await.map_err(|why| {
+    let renewed = call.services()?.vms.renew(vm).await.map_err(|why| {
         let message = format!("could not live-upgrade VM `{name}`: {why}");
         let hint = "check the VM's status and `lqx vm log --vmm`; a restart also upgrades the VMM";
         ApiError::new(ErrorCode::WrongPhase, message, hint)

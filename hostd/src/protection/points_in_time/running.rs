@@ -11,7 +11,6 @@ use vmm::disk::checkpoints::NewCheckpoint;
 use vmm::disk::point_in_time::{Client, PointInTimeConfig};
 
 use super::{PointsInTime, Slot, Source, Taken, busy, checkpoint_of, not_opened, task_failed};
-use crate::storage::Volumes;
 use crate::storage::allocation::{AllocationScan, Check, union};
 use crate::storage::point_in_time::{Checkpoint, DiskReader, PointInTime};
 use crate::vms::PointInTimeOrder;

@@ -20,7 +20,6 @@ use super::{PointsInTime, Slot, Source, busy, checkpoint_of, not_opened, task_fa
 use crate::cluster::Cluster;
 use crate::reconcile::disks::unlocked;
 use crate::report::chain;
-use crate::storage::Volumes;
 use crate::storage::allocation::{AllocationScan, Check, union};
 use crate::storage::checkpoints::{CheckpointStore, Logs};
 use crate::storage::export::{Disk, ExportError};

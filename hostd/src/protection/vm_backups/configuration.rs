@@ -44,18 +44,18 @@ impl Backups {
             .ok_or_else(superseded)?;
         let mut tags = vec![TAG.to_owned(), format!("revision={}", state.revision())];
         tags.extend((state.hosts().take(HOSTS_MAX)).map(|it| format!("host={}", it.name)));
-        let keep = (!state.awaits_confirmation()).then_some(usize::from(schedule.status.keep));
+        let expires_at = (!state.awaits_confirmation()).then(|| state.steady_time());
         let (authority, passwords) = (
             self.tls.authority_pem(),
             Passwords::new(HashCost::default()),
         );
         let backup = Backup { authority, state };
-        let file = (backup.seal(&passwords, schedule.passphrase).await).map_err(refusal)?;
-        let (earlier, now) = (schedule.status.snapshots, self.cluster.now());
+        let file = (backup.seal(&passwords, schedule.passphrase.clone()).await).map_err(refusal)?;
+        let now = self.cluster.now();
         let saving = session.run(move |repository, progress| {
             let stored = repository.snapshot_ids()?;
-            let mut kept: Vec<SnapshotId> =
-                earlier.iter().filter_map(|it| it.parse().ok()).collect();
+            let earlier = schedule.status.snapshots.iter();
+            let mut kept: Vec<SnapshotId> = earlier.filter_map(|it| it.parse().ok()).collect();
             kept.retain(|id| stored.contains(id));
             repository.extend_object_locks(false, progress)?;
             repository.update_cache(false, progress)?;
@@ -68,10 +68,13 @@ impl Backups {
                 files: vec![(FILE.to_owned(), file)],
             };
             kept.push(repository.backup(&request, progress)?.id);
-            while keep.is_some_and(|keep| kept.len() > keep) {
-                repository.forget(kept.remove(0))?;
+            let mut names = Vec::from_iter(kept.iter().map(SnapshotId::to_string));
+            let surplus = expires_at.map_or_else(Vec::new, |at| schedule.surplus(&names, at));
+            for id in kept.iter().filter(|id| surplus.contains(&id.to_string())) {
+                repository.forget(*id)?;
             }
-            Ok(kept.iter().map(SnapshotId::to_string).collect())
+            names.retain(|it| !surplus.contains(it));
+            Ok(names)
         });
         saving.await.map(JobResult::ConfigurationSaved)
     }

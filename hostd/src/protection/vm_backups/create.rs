@@ -22,7 +22,6 @@ use super::manifest::{self, Manifest};
 use super::session::Session;
 use super::{Backups, RETRY, folders, refusal, superseded};
 use crate::protection::points_in_time;
-use crate::storage::Volumes;
 use crate::storage::point_in_time::{Checkpoint, FirmwareState, FrozenDisk, PointInTime};
 
 /// How long to wait for a VM that began another operation just as the job started.

@@ -18,9 +18,9 @@ use super::session::Session;
 use super::{Backups, RETRY, firmware, folders, superseded};
 use crate::storage::driver::DriverError;
 use crate::storage::keyring::ClusterKey;
+use crate::storage::passes;
 use crate::storage::point_in_time::FirmwareState;
 use crate::storage::writer::VolumeWriter;
-use crate::storage::{Volumes, passes};
 
 /// How long to wait for an unreachable pool or a missing key before any data has been written.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,7 +14,6 @@ use tracing::info;
 
 use super::{Worker, disconnected, failed};
 use crate::peers::tunnel::Tunnel;
-use crate::storage::transfer::Transfers;
 use crate::vms::MigratingBackends;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);

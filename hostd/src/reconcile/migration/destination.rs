@@ -18,7 +18,6 @@ use crate::peers::streams::Offer;
 use crate::reconcile::vms::open_images_and_taps;
 use crate::report::chain;
 use crate::storage::passes;
-use crate::storage::transfer::Transfers;
 use crate::vms::MigratingBackends;
 use crate::vms::migration::{MigrationStatus, Migrator, RunChannel};
 use crate::vms::{OpenedVm, VmPlan, plan};

@@ -20,7 +20,6 @@ use crate::cluster::ciphers::Cipher;
 use crate::peers::streams::Offer;
 use crate::peers::tunnel::{Tunnel, TunnelOptions};
 use crate::reconcile::moves::scan_source;
-use crate::storage::transfer::Transfers;
 use crate::vms::MigratingBackends;
 use crate::vms::Phase;
 use crate::vms::migration::{MigrationStatus, Migrator, Progress, SendOptions, SendPhase};

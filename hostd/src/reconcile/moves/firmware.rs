@@ -20,7 +20,7 @@ use tracing::warn;
 use super::{MoveReconciler, RETRY, plan, superseded};
 use crate::reconcile::{Agreed, RoundError};
 use crate::storage::transfer::VmFilesPart;
-use crate::storage::{FirmwareFiles, TpmState, Volumes};
+use crate::storage::{FirmwareFiles, TpmState};
 use crate::vms::BackendTypes;
 use crate::vms::{Launcher, VmRequest};
 

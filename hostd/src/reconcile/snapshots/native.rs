@@ -5,7 +5,6 @@ use hostd_state::Fault;
 use hostd_state::records::vms::snapshots::SnapshotAct;
 
 use super::{Agreed, SnapshotLoop, Work, size};
-use crate::storage::Overlays;
 use crate::storage::driver::Snapshot;
 use crate::vms::BackendTypes;
 use crate::vms::{Capture, Launcher, NewOverlay, VmRequest};

@@ -14,8 +14,7 @@ use vmm::disk::merging::{MergeState, MergeStep};
 
 use super::{Agreed, Change, Done, SnapshotLoop, Work, waits};
 use crate::reconcile::extension::failure_code;
-use crate::storage::Overlays;
-use crate::storage::{Overlay, Volumes};
+use crate::storage::Overlay;
 use crate::vms::BackendTypes;
 use crate::vms::plan::planned_disk;
 use crate::vms::{Launcher, VmRequest, fault};
@@ -105,13 +104,10 @@ impl<A: Agreed, B: BackendTypes> SnapshotLoop<A, B> {
                     copying.push(0);
                 }
                 MergeState::Copying { percent } => copying.push(percent.min(99)),
-                MergeState::Failed(cause) => {
+                MergeState::Failed(error) => {
                     let next = "fix the cause, then delete the snapshot again; no data is lost";
-                    return Err(fault(
-                        failure_code(&cause, FaultCode::MergeFailed),
-                        cause,
-                        next,
-                    ));
+                    let code = failure_code(&error, FaultCode::MergeFailed);
+                    return Err(fault(code, error.to_string(), next));
                 }
                 MergeState::Idle { .. } | MergeState::Ready | MergeState::Committing => {}
             }

@@ -4,7 +4,9 @@
 
 use api::costs::{Effect, EffectKind};
 use api::failover::OnHostLoss;
+use api::ids::ImageId;
 use api::images::ImagePhase;
+use api::pools::{PoolKind, PoolPhase};
 use api::projects::ObjectKind;
 use api::vms::VmPhase;
 use api::volumes::VolumePhase;
@@ -23,7 +25,7 @@ use crate::transitions::edits::Edit;
 use crate::transitions::projects::ProjectChange;
 use crate::transitions::trash::kept::assuming_merges;
 use crate::transitions::vms::snapshots::{differences, undo};
-use crate::transitions::{Step, vms};
+use crate::transitions::{Step, joining, vms};
 
 impl Command {
     /// Whether the command can have an effect that needs consent. The others skip the trial.
@@ -75,13 +77,17 @@ impl State {
             assuming_merges(step, |step| rehearse(step, meta, command))
         });
         let results = results.collect();
-        (effects(self, &after, self.revision() + 1), results)
+        let mut effects = effects(self, &after, self.revision() + 1);
+        let is_guarded = commands.iter().any(|it| it.1.may_need_consent());
+        (effects.iter_mut()).for_each(|it| it.needs_consent &= is_guarded);
+        (effects, results)
     }
 }
 
 /// Refuses a command that has an effect that needs consent.
 pub(super) fn guard(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), Refused> {
-    let after = step.trial(|step| rehearse(step, meta, command))?;
+    // The refusal must come before the daemon deletes a deleted VM's snapshots for the command.
+    let after = step.trial(|step| assuming_merges(step, |step| rehearse(step, meta, command)))?;
     let found = effects(step.state, &after, step.revision).into_iter();
     match &Vec::from_iter(found.filter(|it| it.needs_consent).map(|it| it.message))[..] {
         [] => Ok(()),
@@ -91,6 +97,9 @@ pub(super) fn guard(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Resu
 
 /// Carries out a command, and the moves, reconfigurations and restores that it begins.
 fn rehearse(step: &mut Step<'_>, meta: &Meta, command: &Command) -> Result<(), Refused> {
+    if let Command::HostRemove { host, .. } = command {
+        joining::assume_handed_over(step, *host);
+    }
     scope::scoped(step, meta, command, |step| {
         let outcome = step.carry_out(command)?;
         if let Command::Edit { change } = command
@@ -146,6 +155,7 @@ fn effects(before: &State, after: &State, since: u64) -> Vec<Effect> {
             found.vm(old, new);
         }
     }
+    found.hosts_and_pools();
     found.trash();
     found.images_and_backups();
     for new in after
@@ -197,9 +207,32 @@ impl Found<'_> {
         self.add(
             EffectKind::Deletes,
             object,
-            format!("{what} would be deleted for good"),
+            format!("{what} would be deleted permanently"),
             false,
         );
+    }
+
+    /// What is lost with a host or an abandoned pool, in the trash or not.
+    fn hosts_and_pools(&mut self) {
+        let (before, after) = (self.before, self.after);
+        for host in before.hosts().filter(|it| after.host(it.id).is_none()) {
+            for (id, what) in joining::losses(before, host.id) {
+                let is_listed_later = before.live_images().any(|it| it.id.0 == id);
+                if !is_listed_later && after.image(ImageId(id)).is_none() {
+                    self.deleted(id, what + before.trash_label(id));
+                }
+            }
+        }
+        let abandoned = before.pools().filter(|pool| {
+            matches!(pool.kind, PoolKind::Replicated(_))
+                && (after.pool(pool.id)).is_none_or(|it| it.phase == PoolPhase::Deleting)
+        });
+        for pool in abandoned {
+            for volume in before.volumes().filter(|it| it.pool == Some(pool.id)) {
+                let label = before.trash_label(volume.id.0);
+                self.deleted(volume.id.0, format!("volume `{}`{label}", volume.name));
+            }
+        }
     }
 
     /// The objects that enter the trash, and those that are purged from it.

@@ -1,4 +1,4 @@
-//! Recognizes the requests that delete objects for good, for the alert about many of them.
+//! Recognizes the requests that delete objects permanently, for the alert about many of them.
 
 use api::images::TestGuest;
 

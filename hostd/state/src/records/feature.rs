@@ -275,7 +275,7 @@ features! {
     SuspendedTokens = 8,
     /// Guests that ignore a cluster shutdown are suspended.
     ShutdownSuspends = 8,
-    /// Deleted objects go to the trash, and deleting for good needs the action `destroy`.
+    /// Deleted objects go to the trash, and deleting permanently needs the action `destroy`.
     Trash = 8,
     /// A revert or a restore in place keeps the state that it replaces.
     UndoPoints = 8,

@@ -37,7 +37,7 @@ pub(crate) const PURGES_MANY: u64 = 10;
 /// The alert ends this long after the first of them.
 pub(crate) const PURGES_KEPT_MS: u64 = 86_400_000;
 
-/// The objects that one user has recently deleted for good.
+/// The objects that one user has recently deleted permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Purges {
     /// The user. `None` is a host's console.
@@ -89,7 +89,7 @@ pub(crate) struct Links {
     pub(crate) unguarded: Vec<String>,
 }
 
-/// An object that is being deleted for good. Its entry returns if that fails.
+/// An object that is being deleted permanently. Its entry returns if that fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Purge {
     pub(crate) entry: Entry,

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use api::FaultCode;
+use api::condition::Condition;
 use api::ids::{BackupId, BackupTargetId, HostId, ImageId, PoolId, ProjectId, VmId, VolumeId};
 use api::pools::Allocation;
 use api::projects::ObjectKind;
@@ -67,7 +69,33 @@ impl State {
         format!("; emptying the trash would free {freed}")
     }
 
-    /// The same for the backup catalog, or for one target.
+    /// The same for each storage to which a volume or a VM writes.
+    pub(crate) fn trash_note_for(&self, object: Uuid) -> String {
+        let vm = self.vm(VmId(object));
+        let own = vm.into_iter().flat_map(VmRecord::own_volumes);
+        let volumes = (own.chain([VolumeId(object)])).filter_map(|id| self.volume(id));
+        let storages = volumes.map(|it| match &it.moving {
+            Some(moving) => Storage::of(moving.to, moving.host),
+            None => it.storage(),
+        });
+        let storages: BTreeSet<Storage> =
+            storages.chain(vm.map(|it| self.home_storage(it))).gather();
+        let notes = storages.into_iter().filter_map(|storage| {
+            let note = self.trash_note(storage);
+            (!note.is_empty()).then(|| format!("{note} in {}", self.describe(storage)))
+        });
+        notes.collect()
+    }
+
+    /// Adds that note to the condition of a volume or a VM, if a host has reported a lack of space.
+    pub(crate) fn with_trash_note(&self, object: Uuid, mut condition: Condition) -> Condition {
+        if matches!(condition.code, FaultCode::NoSpace | FaultCode::NoRoom) {
+            condition.cause += &self.trash_note_for(object);
+        }
+        condition
+    }
+
+    /// Like [`Self::trash_note`], for the backup catalog or for one target.
     pub fn trashed_backups_note(&self, target: Option<BackupTargetId>) -> String {
         let backups = (self.trash_entries()).filter_map(|(id, _)| self.backup(BackupId(id)));
         let count = backups.filter(|it| target.is_none_or(|id| it.target == id));

@@ -209,7 +209,8 @@ impl State {
         let mut own = own.chain([VolumeId(id)]).filter_map(|it| self.volume(it));
         // The cluster from before a recovery may have restored and used the volume.
         if let Some(volume) = own.find(|it| {
-            it.revision > entry.revision && (it.is_unseen() || it.has_failed_with(api::FaultCode::VolumeChanged))
+            it.revision > entry.revision
+                && (it.is_unseen() || it.has_failed_with(api::FaultCode::VolumeChanged))
         }) {
             let name = &volume.name;
             return Some(format!(

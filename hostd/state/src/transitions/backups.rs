@@ -7,6 +7,7 @@ use api::backups::BACKUPS_MAX;
 use api::ids::{BackupId, NetworkId, ProjectId, VmId};
 use api::names::{Name, Ref};
 use api::projects::ObjectKind;
+use api::units::Millis;
 
 use crate::records::access::ObjectId;
 use crate::records::backups::{BackupRecord, Contents, Remembered};
@@ -35,9 +36,14 @@ pub(crate) fn change(step: &mut Step<'_>, id: BackupId, how: impl FnOnce(&mut Ba
 
 /// Exempts a backup from retention for as long as the trash would keep it, and at least `min_ms`.
 pub(crate) fn spare(step: &mut Step<'_>, id: BackupId, min_ms: u64) {
-    let trash_ms = u64::from(step.state.trash_settings().retention_hours) * 3_600_000;
-    let until = Some(clock::deadline(step, trash_ms.max(min_ms)).steady);
+    let until = Some(spare_deadline(step, min_ms));
     change(step, id, |it| it.spared_until = it.spared_until.max(until));
+}
+
+/// The steady time at which an exemption that begins now ends.
+pub(crate) fn spare_deadline(step: &Step<'_>, min_ms: u64) -> Millis {
+    let trash_ms = u64::from(step.state.trash_settings().retention_hours) * 3_600_000;
+    clock::deadline(step, trash_ms.max(min_ms)).steady
 }
 
 /// Records a VM that is being removed, if it has backups, and forgets those that have none left.

@@ -19,6 +19,7 @@ const JUMPS_KEEP_MS: u64 = 86_400_000;
 fn is_needed(state: &State) -> bool {
     state.sites().next().is_some()
         || state.backup_schedules().next().is_some()
+        || (state.configuration_schedule()).is_some_and(|it| !it.spared_until.is_empty())
         || !state.schedules.is_empty()
         || !state.usage.expiring.is_empty()
         || !state.trash.entries.is_empty()

@@ -1,6 +1,5 @@
 //! Checks the table of conflicts, and generates its page in the manual.
 
-use api::ErrorCode;
 use expect_test::expect_file;
 use hostd_state::apply::level::LEVEL;
 use hostd_state::rules::conflicts::{Activity, Operation, Verdict};
@@ -104,16 +103,6 @@ fn a_backup_of_a_starting_vm_is_accepted_and_waits() {
     state.permits(Operation::BackUp, vm).unwrap();
     let cause = state.ready_for(Operation::BackUp, vm).unwrap_err();
     assert_eq!(cause.message, "VM `web` is starting");
-}
-
-#[test]
-fn the_table_explains_only_its_own_refusals() {
-    let (code, message) = (ErrorCode::WrongPhase, "VM `web` is starting");
-    let delete = |code, message| Operation::Delete.explains(LEVEL, code, message);
-    assert_eq!(delete(code, message), Some(Activity::Starting));
-    assert_eq!(delete(ErrorCode::InUse, message), None);
-    assert_eq!(delete(code, "VM `web` is stopped"), None);
-    assert_eq!(Operation::BackUp.explains(LEVEL, code, message), None);
 }
 
 #[test]

@@ -295,6 +295,29 @@ fn attaching_recovers_the_volumes_and_detaching_forgets_them() {
 }
 
 #[test]
+fn detaching_purges_the_trash_first_and_erases_nothing_else() {
+    let world = &mut serving(true);
+    let kept = VolumeId(Uuid::from_u128(73));
+    add_volume(world, DISK, "disk");
+    add_volume(world, kept, "kept");
+    crate::trash_space::trash(world, api::projects::ObjectKind::Volume, DISK.0);
+    let detach = DatastoreChange::Detach { task: world.task() }.command(SAN);
+    crate::destroy::assert_needs_destroy(world, detach.clone());
+    let listed = crate::trash::effects(world, detach.clone());
+    assert_eq!(listed, "volume `disk` would be deleted permanently\n");
+
+    world.ok(detach);
+    let phases = |world: &World| {
+        let volumes = [DISK, kept].map(|id| world.state.volume(id).map(|it| it.phase));
+        (volumes, world.state.pool(SAN).unwrap().phase)
+    };
+    let purging = [Some(VolumePhase::Deleting), Some(VolumePhase::Ready)];
+    assert_eq!(phases(world), (purging, PoolPhase::Ready));
+    world.ok(Command::VolumeRemoved { volume: DISK });
+    assert_eq!(phases(world), ([None, None], PoolPhase::Deleting));
+}
+
+#[test]
 fn a_revert_needs_free_extents_for_its_overlay_and_the_saved_memory() {
     let mut world = serving(true);
     add_volume(&mut world, DISK, "disk");

@@ -169,6 +169,34 @@ fn a_label_changes_only_by_a_rewrap_under_the_current_key() {
 }
 
 #[test]
+fn a_rotation_includes_the_keys_of_the_trash() {
+    let world = &mut world();
+    world.ok(create(WEB, on_disks("web", &["safe"])));
+    let owners = [(KeyOwner::Volume(SAFE), 7), (KeyOwner::Vm(WEB), 8)];
+    let relabel = |world: &mut World, owner, old, new| {
+        let key = world.state.data_key(owner).unwrap();
+        let change = LabelChange { key, old, new };
+        world.ok(command(Change::Labelled(vec![change])));
+    };
+    relabel(world, KeyOwner::Vm(WEB), None, label(1, 8));
+    crate::destroy::trash_vm(world, WEB);
+    world.ok(command(Change::KeyCreated(key(2))));
+    report(world, &[HOST, BETA, GAMMA], &[1, 2]);
+    world.ok(import(&[1, 2]));
+    for (owner, number) in owners {
+        assert_eq!(world.state.cluster_keys_in_use(), [key(1).id, key(2).id]);
+        relabel(world, owner, Some(label(1, number)), label(2, number));
+    }
+    assert_eq!(world.state.cluster_keys_in_use(), [key(2).id]);
+
+    crate::destroy::untrash_vm(world, WEB);
+    for (owner, number) in owners {
+        let id = world.state.data_key(owner).unwrap();
+        assert_eq!(world.state.key_label(id), Some(&label(2, number)));
+    }
+}
+
+#[test]
 fn a_key_server_must_hold_every_key() {
     let mut world = world();
     let set = |number| {

@@ -253,6 +253,26 @@ fn a_stopped_vm_drops_its_snapshots_only_on_request() {
 }
 
 #[test]
+fn only_a_caller_who_may_destroy_drops_an_undo_point() {
+    let world = &mut world(false);
+    world.ok(create(WEB, on_disks("web", &["thin"])));
+    world.done(SnapshotAct::Take, "first");
+    let revert = crate::undo_points::revert(world, "first");
+    world.ok(revert);
+    crate::undo_points::finish(world);
+    let spec = json!({"drop_snapshots": true});
+    let cold = Command::VmMove {
+        vm: WEB,
+        host: HOST,
+        spec: from_value(spec.clone()).unwrap(),
+    };
+    for command in [migrate(world, spec), cold.clone()] {
+        crate::destroy::assert_needs_destroy(world, command);
+    }
+    world.ok(cold);
+}
+
+#[test]
 fn maintenance_mode_evacuates_to_a_host_with_an_lvm_pool() {
     let mut world = running(false);
     let plan = world.state.clone().into_evacuation_plan(HOST).unwrap().vms;

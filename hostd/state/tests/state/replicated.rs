@@ -548,6 +548,8 @@ fn only_an_unavailable_pool_is_deleted_with_its_volumes() {
     let refused = site.world.refused(command(Change::Abandon { task }));
     assert!(refused.contains("is available"), "{refused}");
     site.ok(Change::Health(CephHealth::default()));
+    let listed = crate::trash::effects(&site.world, command(Change::Abandon { task }));
+    assert!(listed.contains("volume `data` would be deleted permanently"));
     site.ok(Change::Abandon { task });
     assert_eq!(site.layout().disks, []);
     assert!(site.world.state.volume(three::DATA).is_none());

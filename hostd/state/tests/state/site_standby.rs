@@ -3,6 +3,7 @@
 mod growth;
 mod kept;
 mod lost_repository;
+mod moved;
 mod older_site;
 
 use api::FaultCode;

@@ -2,6 +2,7 @@
 
 mod kept;
 mod links;
+mod undo;
 
 use api::events::{ChangeOp, Noun};
 use api::ids::*;
@@ -162,7 +163,7 @@ fn timeless(vm: &VmRecord) -> VmRecord {
     }
 }
 
-fn effects(world: &World, command: Command) -> String {
+pub(crate) fn effects(world: &World, command: Command) -> String {
     let (effects, results) = world.state.cost(&[(Meta::host(world.at), command)]);
     assert_eq!(results, [Ok(())]);
     effects.iter().map(|it| it.message.clone() + "\n").collect()
@@ -280,7 +281,7 @@ fn a_taken_name_gets_a_suffix_unless_one_is_given() {
 }
 
 #[test]
-fn only_a_caller_who_may_destroy_deletes_for_good() {
+fn only_a_caller_who_may_destroy_deletes_permanently() {
     let world = &mut world();
     let task = world.task();
     let (vm, volume, image) = (WEB, DATA, DISK_IMAGE);
@@ -591,13 +592,13 @@ fn a_dry_run_says_whether_a_deletion_is_final() {
     "#]]
     .assert_eq(&effects(world, command.clone()));
     let last = world.vm_delete(WEB);
-    assert!(effects(world, last).starts_with("VM `web` would be deleted for good"));
+    assert!(effects(world, last).starts_with("VM `web` would be deleted permanently"));
     world.ok(command);
     let command = purging(world, &[WEB.0]);
     expect![[r#"
-        VM `web` would be deleted for good
-        the TPM state of VM `web` would be deleted for good
-        volume `root` would be deleted for good
+        VM `web` would be deleted permanently
+        the TPM state of VM `web` would be deleted permanently
+        volume `root` would be deleted permanently
     "#]]
     .assert_eq(&effects(world, command));
 }

@@ -19,12 +19,13 @@ use hostd_state::rules::trash_space::Container;
 use hostd_state::transitions::joining;
 use hostd_state::transitions::moves::MoveReport;
 use hostd_state::transitions::projects::ProjectChange;
-use hostd_state::{Applied, Command, Meta, Refused, Report};
+use hostd_state::{Applied, Command, Meta, Refused, Report, VmReport};
 use serde_json::{from_value, json};
 use uuid::Uuid;
 
 use crate::common::three::{self, BETA, DATA, GAMMA, NAS, on_disks};
 use crate::common::*;
+use crate::trash::effects;
 
 const SHOP: ProjectId = ProjectId(Uuid::from_u128(100));
 const SAN: PoolId = PoolId(Uuid::from_u128(101));
@@ -193,6 +194,48 @@ fn a_refusal_for_space_names_what_emptying_the_trash_would_free() {
 }
 
 #[test]
+fn a_host_that_runs_out_of_space_names_what_emptying_the_trash_would_free() {
+    let world = &mut world();
+    trash(world, ObjectKind::Volume, DATA.0);
+    let note = "; emptying the trash would free 64 MiB in the local storage of host `alpha`";
+    let has_note = |text: &str| assert_eq!(text.matches(note).count(), 1, "{text}");
+    let error = |world: &World, task| match phase(world, task) {
+        TaskPhase::Failed { error } => error.message.clone(),
+        other => panic!("{other:?}"),
+    };
+
+    let mut creation = world.volume_create(ONE, "one", 64);
+    if let Command::VolumeCreate { spec, .. } = &mut creation {
+        spec.host = Some(by_name("alpha"));
+    }
+    let task = world.ok(creation).outcome.task.unwrap();
+    let (volume, report) = (ONE, Report::Failed(fault(FaultCode::NoSpace)));
+    world.ok(Command::VolumeObserved { volume, report });
+    has_note(&error(world, task));
+    let view = world.state.volume_view(world.state.volume(ONE).unwrap());
+    has_note(&view.condition.unwrap().cause);
+
+    let (volume, task, spec) = (ROOT, world.task(), Default::default());
+    world.ok(Command::VolumeMove { volume, task, spec });
+    for report in [
+        MoveReport::Starting(1),
+        MoveReport::Failed(fault(FaultCode::NoSpace)),
+    ] {
+        world.ok(Command::VolumeMoveObserved {
+            volume,
+            task,
+            report,
+        });
+    }
+    has_note(&error(world, task));
+
+    add_volume(world, ProjectId::DEFAULT, TWO, "alpha");
+    three::runs(world, DB, on_disks("db", &["scratch"]));
+    world.ok(observed(DB, 1, VmReport::NoRoom));
+    has_note(&world.state.vm_view(world.vm(DB)).condition.unwrap().cause);
+}
+
+#[test]
 fn a_project_with_only_trash_is_deleted_with_its_data_by_a_caller_who_may_destroy() {
     let world = &mut world();
     add_shop(world);
@@ -202,6 +245,8 @@ fn a_project_with_only_trash_is_deleted_with_its_data_by_a_caller_who_may_destro
     let delete = Command::Project { change };
     expect!["removing project `shop` would lose volume `scratch` from the trash, which cannot be undone, and requires the `destroy` action"]
         .assert_eq(&without_destroy(world, delete.clone()).message);
+    let listed = effects(world, delete.clone());
+    assert_eq!(listed, "volume `scratch` would be deleted permanently\n");
 
     world.ok(delete);
     assert!(world.state.project(SHOP).is_none() && world.state.is_trashed(ONE.0));
@@ -221,6 +266,12 @@ fn the_deletion_of_a_pool_waits_until_its_trash_is_removed() {
     let (task, delete) = delete_pool(world);
     let refused = without_destroy(world, delete.clone());
     assert!(refused.message.contains("lose VM `web` from"), "{refused}");
+    expect![[r#"
+        VM `web` would be deleted permanently
+        the TPM state of VM `web` would be deleted permanently
+        volume `root` would be deleted permanently
+    "#]]
+    .assert_eq(&effects(world, delete.clone()));
 
     world.ok(delete);
     assert_eq!(phase(world, task), &TaskPhase::Running);
@@ -297,6 +348,26 @@ fn a_host_is_removed_after_its_trash_is_purged() {
 }
 
 #[test]
+fn the_dry_run_of_a_host_removal_lists_the_trash_and_needs_no_consent() {
+    let (mut running, world) = (world(), &mut world());
+    let start = running.start(WEB);
+    running.ok(start);
+    let (host, force) = (BETA, false);
+    let removal = (Meta::host(running.at), Command::HostRemove { host, force });
+    let found = running.state.cost(&[removal]).0;
+    assert!(found[0].message.contains("would no longer fail over"));
+    assert!(!found[0].needs_consent);
+
+    trash(world, ObjectKind::Vm, WEB.0);
+    trash(world, ObjectKind::Volume, DATA.0);
+    // The host's images are handed over, and so are not lost.
+    assert_eq!(
+        effects(world, Command::HostRemove { host: HOST, force }),
+        "volume `data` (in the trash) would be deleted permanently\n"
+    );
+}
+
+#[test]
 fn a_lost_host_takes_only_the_trash_of_its_own_disks() {
     let world = &mut world();
     trash(world, ObjectKind::Vm, WEB.0);
@@ -334,6 +405,11 @@ fn an_evacuation_moves_the_trash_which_can_then_be_restored() {
     );
 
     let evacuation = world.task();
+    let dropping = EvacuationChange::Start {
+        task: evacuation,
+        spec: from_value(json!({"to": "san", "drop_snapshots": true})).unwrap(),
+    };
+    without_destroy(world, dropping.command(NAS));
     world.ok(EvacuationChange::Start {
         task: evacuation,
         spec,

@@ -18,8 +18,9 @@ use hostd_sys::tasks::spawn_blocking;
 
 use crate::allocation::{AllocationScan, Check};
 use crate::convert::Converter;
+use crate::pools::HostVolumes;
 use crate::pools::layout::size_to_copy;
-use crate::{Attachment, DiskLayers, Volumes};
+use crate::{Attachment, DiskLayers};
 
 /// A volume that is open for reading. Its files are locked against writers until it is dropped.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl Disk {
     /// # Errors
     /// The pool is unavailable, or a process has a file open for writing.
     pub async fn open(
-        volumes: &impl Volumes,
+        volumes: &HostVolumes,
         converter: &Arc<dyn Converter>,
         (volume, size): (VolumeId, u64),
         files: &[u32],

@@ -16,7 +16,7 @@ use super::*;
 use crate::convert::{self, Converter, Found};
 use crate::file::overlays::tests::{Pool, SIZE};
 use crate::fixtures::OpenConverter;
-use crate::{Overlays, Progress, VolumePlan, Volumes};
+use crate::{Progress, VolumePlan};
 
 /// Maps three ranges of an overlay at a time, so that reads cross batches.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Converter for SmallBatches {
 
 async fn open(pool: &Pool, volume: (VolumeId, u64), files: &[u32]) -> Disk {
     let converter: Arc<dyn Converter> = Arc::new(SmallBatches);
-    let disk = Disk::open(&pool.files, &converter, volume, files, pool.linked);
+    let disk = Disk::open(&pool.host, &converter, volume, files, pool.linked);
     disk.await.unwrap()
 }
 
@@ -116,7 +116,7 @@ async fn every_format_holds_what_the_guest_reads_through_snapshots_and_a_linked_
         pool.write(&[0], 4000, 4);
         for (number, chain) in [(1, &[1, 0][..]), (2, &[2, 1, 0])] {
             let created = pool
-                .files
+                .host
                 .create_overlay(pool.overlay(number), number - 1, SIZE, false);
             created.await.unwrap();
             for sector in (500..8000).step_by(600 + 300 * number as usize) {
@@ -192,7 +192,7 @@ async fn the_importer_reads_the_hardware_and_the_disks_in_order() {
     for mib in 1..=16 {
         let plan = VolumePlan::empty(VolumeId::mint(), mib << 20);
         volumes.push((plan.volume, plan.size_bytes));
-        let created = pool.files.create(plan, Progress::new(Percent(0)));
+        let created = pool.host.create(plan, Progress::new(Percent(0)));
         created.await.unwrap();
     }
     for bus in [DiskBus::Virtio, DiskBus::Nvme] {
@@ -219,12 +219,12 @@ async fn the_importer_reads_the_hardware_and_the_disks_in_order() {
 async fn an_export_and_a_writer_exclude_each_other() {
     let pool = Pool::new().await;
     let disk = open(&pool, (pool.volume, SIZE), &[0]).await;
-    let refused = pool.files.open(pool.volume, false).await.unwrap_err();
+    let refused = pool.host.open(pool.volume, false).await.unwrap_err();
     assert_eq!(refused.code, FaultCode::VolumeInUse);
     drop(disk);
-    let _writer = pool.files.open(pool.volume, false).await.unwrap();
+    let _writer = pool.host.open(pool.volume, false).await.unwrap();
     let converter: Arc<dyn Converter> = Arc::new(OpenConverter);
-    let disk = Disk::open(&pool.files, &converter, (pool.volume, SIZE), &[0], None);
+    let disk = Disk::open(&pool.host, &converter, (pool.volume, SIZE), &[0], None);
     assert_eq!(disk.await.unwrap_err().code, FaultCode::VolumeInUse);
 }
 
@@ -240,12 +240,12 @@ async fn a_changed_short_or_corrupt_source_fails_the_export() {
     assert!(matches!(changed, ExportError::Changed), "{changed:?}");
 
     let converter: Arc<dyn Converter> = Arc::new(OpenConverter);
-    let short = Disk::open(&pool.files, &converter, (pool.volume, 2 * SIZE), &[0], None);
+    let short = Disk::open(&pool.host, &converter, (pool.volume, 2 * SIZE), &[0], None);
     assert!(short.await.unwrap_err().cause.contains("bytes are stored"));
 
-    let created = pool.files.create_overlay(pool.overlay(1), 0, SIZE, false);
+    let created = pool.host.create_overlay(pool.overlay(1), 0, SIZE, false);
     created.await.unwrap();
-    let overlay = pool.files.open_overlay(pool.overlay(1), false).await;
+    let overlay = pool.host.open_overlay(pool.overlay(1), false).await;
     // The first L1 entry points past the end of the file.
     let entry = (1_u64 << 40).to_be_bytes();
     overlay.unwrap().write_all_at(&entry, 3 << 16).unwrap();

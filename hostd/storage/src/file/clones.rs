@@ -145,7 +145,8 @@ mod tests {
     use super::*;
     use crate::file::FileVolumes;
     use crate::fixtures::{OpenConverter, qcow2_image};
-    use crate::{Images, VolumePlan, Volumes, images::FileImages};
+    use crate::pools::HostVolumes;
+    use crate::{Images, VolumePlan, images::FileImages};
     use api::FaultCode;
     use api::ids::VolumeId;
     use api::images::ImageFormat;
@@ -158,14 +159,14 @@ mod tests {
 
     struct Pool {
         data: tempfile::TempDir,
-        pool: FileVolumes,
+        pool: HostVolumes,
     }
 
     impl Pool {
         fn new() -> Self {
             let data = tempfile::tempdir().unwrap();
             let pool = FileVolumes::open_pool(data.path()).unwrap();
-            let pool = pool.with_converter(Arc::new(OpenConverter));
+            let pool = pool.with_converter(Arc::new(OpenConverter)).standalone();
             Self { data, pool }
         }
 
@@ -230,7 +231,7 @@ mod tests {
         // It grows when its VM's process is told.
         pool.pool.grow(third, 32 << 20).await.unwrap();
 
-        let reader = pool.pool.open_base(image).await.unwrap();
+        let reader = pool.pool.open_base_of(third, image).await.unwrap();
         for volume in [one, other, third] {
             pool.pool.remove(volume).await.unwrap();
             pool.pool.remove(volume).await.unwrap();
@@ -243,7 +244,7 @@ mod tests {
         pool.pool.remove_base(image).await.unwrap();
         pool.pool.remove_base(image).await.unwrap();
         assert_eq!(pool.bases(), 0);
-        let gone = pool.pool.open_base(image).await.unwrap_err();
+        let gone = pool.pool.open_base_of(third, image).await.unwrap_err();
         assert_eq!(gone.code, FaultCode::StorageError);
     }
 
@@ -260,7 +261,7 @@ mod tests {
         // Should the image go in spite of all, its clones have their bytes still.
         let images = FileImages::open_store(pool.data.path()).unwrap();
         images.remove(image).await.unwrap();
-        let base = pool.pool.open_base(image).await.unwrap();
+        let base = pool.pool.open_base_of(volume, image).await.unwrap();
         let mut bytes = [0; 512];
         base.read_exact_at(&mut bytes, DISK - 512).unwrap();
         assert_eq!(bytes, [5; 512]);

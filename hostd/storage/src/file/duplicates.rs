@@ -87,7 +87,6 @@ mod tests {
     use super::*;
     use crate::convert::{ConvertError, Converter, Found};
     use crate::file::overlays::tests::{Pool, SIZE, open};
-    use crate::{Overlays, Volumes};
     use api::FaultCode;
     use api::ids::VolumeId;
     use api::units::Percent;
@@ -110,7 +109,7 @@ mod tests {
 
     async fn copy(files: &FileVolumes, plan: &CopyPlan) -> Result<(), Fault> {
         let progress = watch::Sender::new(Percent(0));
-        files.copy(plan.clone(), progress).await
+        files.standalone().copy(plan.clone(), progress).await
     }
 
     fn path(pool: &Pool, name: impl std::fmt::Display) -> std::path::PathBuf {
@@ -119,7 +118,7 @@ mod tests {
 
     /// Two snapshots, and a head that has zeroes where there was something.
     async fn with_snapshots(pool: &Pool) {
-        let files = &pool.files;
+        let files = &pool.host;
         pool.write(&[0], 4000, 4);
         for (number, chain) in [(1, &[1, 0][..]), (2, &[2, 1, 0])] {
             let overlay = pool.overlay(number);
@@ -136,9 +135,9 @@ mod tests {
             with_snapshots(&pool).await;
             let files = &pool.files;
             // A VM that ran while both were taken has all files locked as when it wrote to them.
-            let mut locked = vec![files.open(pool.volume, false).await.unwrap()];
+            let mut locked = vec![pool.host.open(pool.volume, false).await.unwrap()];
             for number in [1, 2] {
-                let file = files.open_overlay(pool.overlay(number), false).await;
+                let file = pool.host.open_overlay(pool.overlay(number), false).await;
                 locked.push(file.unwrap());
             }
             for chain in [&[0][..], &[1, 0]] {
@@ -223,7 +222,7 @@ mod tests {
         fs::write(path(&pool, format!("{}.0.tmp", plan.volume)), b"half").unwrap();
         let files = open(pool.data.path());
         assert_eq!(here().count(), 3);
-        assert_eq!(files.list().await.unwrap().len(), 1);
+        assert_eq!(files.standalone().list().await.unwrap().len(), 1);
         copy(&files, &plan).await.unwrap();
         let copied = fs::read(path(&pool, format!("{}.raw", plan.volume))).unwrap();
         assert!(copied == pool.read_all(&[2, 1, 0]));

@@ -24,15 +24,13 @@ use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use api::folders::VolumeKind;
-use api::ids::{ImageId, VmId, VolumeId};
+use api::ids::{ImageId, VolumeId};
 use api::units::Percent;
 use hostd_state::Fault;
-use hostd_state::records::encryption::KeyOwner;
 use hostd_sys::tasks::spawn_blocking;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};
 use tracing::warn;
-use vmm::crypt::Key;
 
 use crate::convert::{Converter, packed};
 use crate::convert_process::ConvertProcess;
@@ -47,8 +45,8 @@ use crate::file::unfinished::{
 use crate::space::Space;
 use crate::vm_state::firmware::Firmware;
 use crate::vm_state::suspended::SuspendedStates;
-use crate::vm_state::tpm::{TpmState, TpmStates};
-use crate::{CopyPlan, FirmwareFiles, Progress, Source, Stored, VolumePlan, Volumes};
+use crate::vm_state::tpm::TpmStates;
+use crate::{Progress, Source, Stored, VolumePlan};
 
 pub mod claims;
 mod clones;
@@ -325,6 +323,12 @@ impl FileVolumes {
         crate::images::image_path(&self.images, image)
     }
 
+    /// Mounts a folder volume, unless it is mounted already.
+    pub(super) fn mount_folder(&self, volume: VolumeId) -> Result<PathBuf, StorageError> {
+        let path = self.raw_path(volume);
+        self.folders.mounted(volume, || open_locked(&path, false))
+    }
+
     pub(super) fn create_now(
         &self,
         plan: &VolumePlan,
@@ -510,123 +514,6 @@ impl FileVolumes {
             .converter
             .convert(&source, format, from.part, file, progress);
         converted.map_err(StorageError::Convert)
-    }
-}
-
-impl Volumes for FileVolumes {
-    fn key(&self, _: KeyOwner) -> Result<Option<Key>, Fault> {
-        Ok(None)
-    }
-
-    async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
-        let pool = self.clone();
-        blocking(move || pool.find_volumes(&|_| true)).await
-    }
-
-    async fn create(&self, plan: VolumePlan, progress: Progress) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.create_now(&plan, &progress)).await
-    }
-
-    async fn copy(&self, plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.copy_now(&plan, &progress)).await
-    }
-
-    async fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.grow_now(volume, size_bytes)).await
-    }
-
-    async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.remove_now(volume)).await
-    }
-
-    async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {
-        let pool = self.clone();
-        blocking(move || open_locked(&pool.path(volume), read_only)).await
-    }
-
-    async fn folder(&self, volume: VolumeId) -> Result<PathBuf, Fault> {
-        let pool = self.clone();
-        let path = self.raw_path(volume);
-        blocking(move || pool.folders.mounted(volume, || open_locked(&path, false))).await
-    }
-
-    async fn open_base(&self, image: ImageId) -> Result<File, Fault> {
-        let bases = self.bases.clone();
-        blocking(move || bases.open(image)).await
-    }
-
-    async fn open_base_of(&self, volume: VolumeId, image: ImageId) -> Result<File, Fault> {
-        let pool = self.clone();
-        blocking(move || pool.open_clone_base(volume, image)).await
-    }
-
-    async fn remove_base(&self, image: ImageId) -> Result<(), Fault> {
-        let bases = self.bases.clone();
-        blocking(move || bases.remove(image)).await
-    }
-
-    async fn firmware(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        let firmware = self.firmware.clone();
-        blocking(move || firmware.open(vm, secure_boot)).await
-    }
-
-    async fn copy_firmware(&self, of: VmId, snapshot: Option<u32>, to: VmId) -> Result<(), Fault> {
-        let firmware = self.firmware.clone();
-        blocking(move || firmware.copy(of, snapshot, to)).await
-    }
-
-    async fn remove_firmware(&self, vm: VmId) -> Result<(), Fault> {
-        let firmware = self.firmware.clone();
-        blocking(move || firmware.remove(vm)).await
-    }
-
-    async fn tpm(&self, vm: VmId) -> Result<TpmState, Fault> {
-        let tpms = self.tpms.clone();
-        blocking(move || tpms.open(vm)).await
-    }
-
-    async fn remove_tpm(&self, vm: VmId) -> Result<(), Fault> {
-        let tpms = self.tpms.clone();
-        blocking(move || tpms.remove(vm)).await
-    }
-
-    async fn create_state(&self, vm: VmId, generation: u64) -> Result<File, Fault> {
-        let states = self.suspended.clone();
-        blocking(move || states.create(vm, generation)).await
-    }
-
-    async fn open_state(&self, vm: VmId, generation: u64) -> Result<Option<File>, Fault> {
-        let states = self.suspended.clone();
-        blocking(move || states.open(vm, generation)).await
-    }
-
-    async fn states(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let states = self.suspended.clone();
-        blocking(move || states.list()).await
-    }
-
-    async fn remove_state(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        let states = self.suspended.clone();
-        blocking(move || states.remove(vm, generation)).await
-    }
-
-    async fn claim(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        let claims = self.claims.clone();
-        blocking(move || claims.make(vm, generation)).await
-    }
-
-    async fn claims(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let claims = self.claims.clone();
-        blocking(move || claims.list()).await
-    }
-
-    async fn remove_claims(&self, vm: VmId) -> Result<(), Fault> {
-        let claims = self.claims.clone();
-        blocking(move || claims.remove(vm)).await
     }
 }
 

@@ -13,13 +13,13 @@ use tokio::sync::watch;
 use super::FileVolumes;
 use crate::convert::{Converter, Found, Job};
 use crate::fixtures::{DESCRIPTION, OpenConverter, ova};
-use crate::{Source, VolumePlan, Volumes};
+use crate::{Source, VolumePlan};
 
 #[tokio::test]
 async fn a_volume_is_filled_from_a_disk_in_the_archive() {
     let data = tempfile::tempdir().unwrap();
     let pool = FileVolumes::open_pool(data.path()).unwrap();
-    let pool = pool.with_converter(Arc::new(OpenConverter));
+    let pool = pool.with_converter(Arc::new(OpenConverter)).standalone();
     let bytes = ova(DESCRIPTION, [&[1; 100_000], &[2; 200_000]]);
     let image = ImageId::mint();
     let path = data.path().join(format!("images/{image}"));

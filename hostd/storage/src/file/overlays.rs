@@ -10,21 +10,16 @@
 //! name in a file's header, for `qemu-img` and people, is that of the file it was made on.
 
 use std::fs::{self, Permissions};
-use std::future::Future;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use api::FaultCode;
-use api::ids::{VmId, VolumeId};
-use hostd_state::Fault;
-use hostd_state::records::vms::snapshots::SnapshotAct;
+use api::ids::VolumeId;
 use vmm::disk::qcow2::{self, Below, Format};
 
 use crate::convert::Job;
-use crate::driver::{DriverError, Snapshot};
 use crate::error::{StorageError, at};
 use crate::file::unfinished::{new_file, publish, unfinished};
-use crate::file::{FileVolumes, Opener, blocking, open_locked, remove_unused};
+use crate::file::{FileVolumes, Opener, open_locked};
 
 /// A file of a volume that holds only what differs from another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,114 +28,6 @@ pub struct Overlay {
     pub volume: VolumeId,
     /// Its number among the volume's files, of which the first is 0 and no overlay.
     pub number: u32,
-}
-
-/// A pool whose VMs can have snapshots. Nobody has a VM's files open while something is done with them; who does keeps them.
-pub trait Overlays: Send + Sync + 'static {
-    /// All that there are, whole.
-    fn overlays(&self) -> impl Future<Output = Result<Vec<Overlay>, Fault>> + Send;
-
-    /// Makes an empty overlay on the volume's file number `on`, durably, and what that one holds too. One that is there is fine. If a VM
-    /// that is `running` has that file, it is its process that makes durable what it wrote.
-    fn create_overlay(
-        &self,
-        overlay: Overlay,
-        on: u32,
-        size_bytes: u64,
-        running: bool,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Opens one for a VM, locked as a volume is.
-    fn open_overlay(
-        &self,
-        overlay: Overlay,
-        read_only: bool,
-    ) -> impl Future<Output = Result<fs::File, Fault>> + Send;
-
-    /// Writes what an overlay holds to the file that it lies on, durably. It stays, and reads as before, also when this fails.
-    fn merge_overlay(
-        &self,
-        overlay: Overlay,
-        into: u32,
-        size_bytes: u64,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Opens a volume's file for a running VM to merge an overlay into: writable, and not locked,
-    /// because the VM's process holds the lock.
-    fn open_merge_target(
-        &self,
-        _volume: VolumeId,
-        _number: u32,
-    ) -> impl Future<Output = Result<fs::File, Fault>> + Send {
-        let cause = "this storage backend cannot delete the snapshots of a running VM";
-        std::future::ready(Err(hostd_sys::fault(
-            FaultCode::MergeFailed,
-            cause,
-            "stop the VM first",
-        )))
-    }
-
-    /// Removes one, durably. Absent is fine.
-    fn remove_overlay(&self, overlay: Overlay) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Fails if a volume's layers are not those in the replicated state, if this backend has one.
-    fn check_layers(&self, _volume: VolumeId) -> impl Future<Output = Result<(), Fault>> + Send {
-        std::future::ready(Ok(()))
-    }
-
-    /// Whether a pool without chains has this snapshot.
-    fn has_native_snapshot(
-        &self,
-        _snapshot: Snapshot,
-    ) -> impl Future<Output = Result<bool, Fault>> + Send {
-        std::future::ready(Err(DriverError::Unsupported("native snapshots").into()))
-    }
-
-    /// Takes, reverts to or deletes a snapshot of a volume in a pool without chains. Idempotent.
-    fn native_snapshot(
-        &self,
-        _act: SnapshotAct,
-        _snapshot: Snapshot,
-    ) -> impl Future<Output = Result<(), Fault>> + Send {
-        std::future::ready(Err(DriverError::Unsupported("native snapshots").into()))
-    }
-    /// Keeps the state of a suspended VM, of that generation, under a number, durably.
-    fn keep_state(
-        &self,
-        vm: VmId,
-        generation: u64,
-        number: u32,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Gives a VM the state that was kept, durably, as that of this generation.
-    fn restore_state(
-        &self,
-        vm: VmId,
-        number: u32,
-        generation: u64,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Keeps a VM's variables under a number, durably.
-    fn keep_firmware(
-        &self,
-        vm: VmId,
-        number: u32,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Counts a snapshot's files of UEFI variables and TPM state, if this backend has files.
-    fn count_kept(&self, _: VmId, _number: u32) -> impl Future<Output = Result<u8, Fault>> + Send {
-        std::future::ready(Ok(0))
-    }
-
-    /// Gives a VM the variables that were kept, durably.
-    fn restore_firmware(
-        &self,
-        vm: VmId,
-        number: u32,
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
-
-    /// Removes all that was kept under a number, durably. Absent is fine.
-    fn drop_kept(&self, vm: VmId, number: u32) -> impl Future<Output = Result<(), Fault>> + Send;
 }
 
 /// An overlay is not begun with less space than this: 16 MiB.
@@ -262,105 +149,13 @@ impl FileVolumes {
     }
 }
 
-impl Overlays for FileVolumes {
-    async fn overlays(&self) -> Result<Vec<Overlay>, Fault> {
-        let pool = self.clone();
-        blocking(move || pool.find_overlays()).await
-    }
-
-    async fn create_overlay(
-        &self,
-        overlay: Overlay,
-        on: u32,
-        size_bytes: u64,
-        running: bool,
-    ) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.create_overlay_now(overlay, on, size_bytes, running)).await
-    }
-
-    async fn open_overlay(&self, overlay: Overlay, read_only: bool) -> Result<fs::File, Fault> {
-        let path = self.overlay_path(overlay);
-        blocking(move || open_locked(&path, read_only)).await
-    }
-
-    async fn merge_overlay(
-        &self,
-        overlay: Overlay,
-        into: u32,
-        size_bytes: u64,
-    ) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || pool.merge_overlay_now(overlay, into, size_bytes)).await
-    }
-
-    async fn open_merge_target(&self, volume: VolumeId, number: u32) -> Result<fs::File, Fault> {
-        let pool = self.clone();
-        blocking(move || {
-            let (path, _) = pool.numbered(volume, number);
-            super::open_unlocked(&path, false)
-        })
-        .await
-    }
-
-    async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
-        let pool = self.clone();
-        blocking(move || remove_unused(&pool.overlay_path(overlay), &pool.volumes)).await
-    }
-
-    async fn keep_state(&self, vm: VmId, generation: u64, number: u32) -> Result<(), Fault> {
-        let pool = self.clone();
-        let keep = move || {
-            let left = pool.space()?.left();
-            pool.suspended.keep(vm, generation, number, left)
-        };
-        blocking(keep).await
-    }
-
-    async fn restore_state(&self, vm: VmId, number: u32, generation: u64) -> Result<(), Fault> {
-        let pool = self.clone();
-        let restore = move || {
-            let left = pool.space()?.left();
-            pool.suspended.restore(vm, number, generation, left)
-        };
-        blocking(restore).await
-    }
-
-    async fn keep_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        let firmware = self.firmware.clone();
-        blocking(move || firmware.keep(vm, number)).await
-    }
-
-    async fn count_kept(&self, vm: VmId, number: u32) -> Result<u8, Fault> {
-        let firmware = self.firmware.clone();
-        let count = |it: &PathBuf| it.try_exists().map(u8::from).map_err(at("read", it));
-        blocking(move || {
-            let paths = firmware.kept(vm, number).map(|it| it.1);
-            paths.iter().map(count).sum::<Result<u8, StorageError>>()
-        })
-        .await
-    }
-
-    async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        let firmware = self.firmware.clone();
-        blocking(move || firmware.restore(vm, number)).await
-    }
-
-    async fn drop_kept(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        let (firmware, states) = (self.firmware.clone(), self.suspended.clone());
-        blocking(move || {
-            states.drop_kept(vm, number)?;
-            firmware.drop_kept(vm, number)
-        })
-        .await
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
     use crate::fixtures::OpenConverter;
-    use crate::{Source, VolumePlan, Volumes};
+    use crate::pools::HostVolumes;
+    use crate::{Source, VolumePlan};
+    use api::FaultCode;
     use api::ids::ImageId;
     use api::images::ImageFormat;
     use api::units::Percent;
@@ -377,6 +172,7 @@ pub(crate) mod tests {
     pub struct Pool {
         pub data: tempfile::TempDir,
         pub files: FileVolumes,
+        pub host: HostVolumes,
         pub volume: VolumeId,
         /// What it is a linked clone of.
         pub linked: Option<ImageId>,
@@ -386,7 +182,7 @@ pub(crate) mod tests {
         /// With a raw volume whose first byte is 1.
         pub async fn new() -> Self {
             let pool = Self::with(None).await;
-            let file = pool.files.open(pool.volume, false).await.unwrap();
+            let file = pool.host.open(pool.volume, false).await.unwrap();
             file.write_all_at(&[1], 0).unwrap();
             pool
         }
@@ -418,10 +214,12 @@ pub(crate) mod tests {
                 from,
             };
             let progress = watch::Sender::new(Percent(0));
-            files.create(plan, progress).await.unwrap();
+            let host = files.standalone();
+            host.create(plan, progress).await.unwrap();
             Self {
                 data,
                 files,
+                host,
                 volume,
                 linked,
             }
@@ -506,7 +304,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn each_branch_has_its_own_bytes_and_a_merge_keeps_them() {
         let pool = Pool::new().await;
-        let files = &pool.files;
+        let files = &pool.host;
         files
             .create_overlay(pool.overlay(1), 0, SIZE, false)
             .await
@@ -547,7 +345,7 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn what_a_process_has_open_is_neither_frozen_nor_merged() {
         let pool = Pool::new().await;
-        let files = &pool.files;
+        let files = &pool.host;
         let process = files.open(pool.volume, false).await.unwrap();
         let busy = files.create_overlay(pool.overlay(1), 0, SIZE, false).await;
         assert_eq!(busy.unwrap_err().code, FaultCode::VolumeInUse);
@@ -572,7 +370,7 @@ pub(crate) mod tests {
         let pool = Pool::new().await;
         let unfinished = pool.files.overlay_path(pool.overlay(1));
         fs::write(unfinished.with_extension("tmp"), b"half").unwrap();
-        let files = open(pool.data.path());
+        let files = open(pool.data.path()).standalone();
         assert_eq!(files.overlays().await.unwrap(), []);
         files
             .create_overlay(pool.overlay(1), 0, SIZE, false)
@@ -581,7 +379,7 @@ pub(crate) mod tests {
         assert_eq!(pool.read(&[1, 0]), [1, 0, 0, 0]);
         let checked = std::process::Command::new("qemu-img")
             .args(["check", "-f", "qcow2"])
-            .arg(files.overlay_path(pool.overlay(1)))
+            .arg(pool.files.overlay_path(pool.overlay(1)))
             .output();
         match checked {
             Ok(output) => assert!(output.status.success(), "{output:?}"),

@@ -229,7 +229,7 @@ impl SharedPool {
         } = &mut *probes;
         // A late result is stale, except that of the first mount, which someone may be waiting for.
         running.take_if(|probe| probe.is_finished() && connecting_until.is_none());
-        let runtime = self.threads.0.as_ref().ok_or(StorageError::Worker)?;
+        let runtime = self.runtime().ok_or(StorageError::Worker)?;
         let mut patience = Duration::ZERO;
         let probe = running.get_or_insert_with(|| {
             let is_first_mount = !mem::replace(any_started, true) && !is_mounted(&self.folder);
@@ -251,10 +251,10 @@ impl SharedPool {
         Ok(())
     }
 
-    /// See [`crate::pools::Pools::lost_writes`]. The check is apart from the probe, because a slow
-    /// flush or a full server must not make the pool unavailable.
+    /// See [`crate::pools::HostVolumes::lost_writes`]. The check is apart from the probe, because
+    /// a slow flush or a full server must not make the pool unavailable.
     pub(crate) fn lost_writes(&self, pool: PoolId, plan: CounterPlan) -> Option<u64> {
-        let (mut probes, runtime) = (self.probes.try_lock().ok()?, self.threads.0.as_ref()?);
+        let (mut probes, runtime) = (self.probes.try_lock().ok()?, self.runtime()?);
         let finished = probes.counting.take_if(|it| it.is_finished());
         probes.counting.get_or_insert_with(|| {
             let (folder, place) = (self.folder.clone(), self.place.clone());
@@ -338,6 +338,11 @@ impl SharedPool {
             *self.files.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
         }
         Ok(())
+    }
+
+    fn runtime(&self) -> Option<tokio::runtime::Handle> {
+        let own = || Some(self.threads.0.as_ref()?.handle().clone());
+        self.mounts.runtime().or_else(own)
     }
 
     /// Its volumes.
@@ -441,7 +446,7 @@ impl SharedPool {
         patience: Duration,
         work: impl Future<Output = R> + Send + 'static,
     ) -> Result<R, Fault> {
-        let runtime = self.threads.0.as_ref().ok_or(StorageError::Worker)?;
+        let runtime = self.runtime().ok_or(StorageError::Worker)?;
         let work: BoxFuture<'static, R> = Box::pin(work);
         match timeout(patience, runtime.spawn(work)).await {
             Ok(done) => Ok(done.map_err(|_| StorageError::Worker)?),
@@ -557,7 +562,6 @@ fn add_guard(folder: &Path, pool: PoolId) -> io::Result<()> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::Volumes;
 
     fn place(data: &Path) -> Place {
         Place {
@@ -614,7 +618,10 @@ pub(crate) mod tests {
         let pool = mounted(data.path());
         let list = |pool: &SharedPool| {
             let pool = pool.clone();
-            async move { pool.ask(|files| async move { files.list().await }).await }
+            async move {
+                pool.ask(|files| async move { files.standalone().list().await })
+                    .await
+            }
         };
         assert_eq!(list(&pool).await.unwrap(), []);
         // The pool's own threads have another clock.
@@ -632,7 +639,7 @@ pub(crate) mod tests {
         let slow = mounted(data.path());
         let call = slow.ask(|files| async move {
             tokio::time::sleep(ASK_PATIENCE * 2 + CHECK_LIMIT).await;
-            files.list().await
+            files.standalone().list().await
         });
         assert_eq!(call.await, Ok(Vec::new()));
     }
@@ -688,7 +695,9 @@ pub(crate) mod tests {
     async fn a_pool_that_is_not_mounted_is_away() {
         let data = tempfile::tempdir().unwrap();
         let pool = SharedPool::new(PoolId::mint(), place(data.path())).unwrap();
-        let asked = pool.ask(|files| async move { files.list().await }).await;
+        let asked = pool
+            .ask(|files| async move { files.standalone().list().await })
+            .await;
         assert_eq!(asked.unwrap_err().code, FaultCode::PoolAway);
     }
 }

@@ -132,13 +132,16 @@ mod tests {
     use api::units::Percent;
 
     use super::*;
-    use crate::{Source, Volumes};
+    use crate::Source;
 
     #[tokio::test]
     async fn a_base_is_stored_once_and_lasts_as_long_as_its_clones() {
         let [export, first, second] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let hosts = [&first, &second]
-            .map(|data| FileVolumes::open_shared(export.path(), data.path()).unwrap());
+        let hosts = [&first, &second].map(|data| {
+            FileVolumes::open_shared(export.path(), data.path())
+                .unwrap()
+                .standalone()
+        });
         let (image, content) = (ImageId::mint(), "base".repeat(1024));
         fs::create_dir(first.path().join("images")).unwrap();
         fs::write(first.path().join(format!("images/{image}")), &content).unwrap();

@@ -3,15 +3,19 @@
 use super::*;
 use crate::Source;
 use crate::fixtures::{OpenConverter, qcow2_image};
+use crate::pools::HostVolumes;
 use api::FaultCode;
 use api::images::ImageFormat;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use tokio::sync::watch;
 
-fn pool() -> (tempfile::TempDir, FileVolumes) {
+fn pool() -> (tempfile::TempDir, HostVolumes) {
     let data = tempfile::tempdir().unwrap();
     let pool = FileVolumes::open_pool(data.path()).unwrap();
-    (data, pool.with_converter(Arc::new(OpenConverter)))
+    (
+        data,
+        pool.with_converter(Arc::new(OpenConverter)).standalone(),
+    )
 }
 
 fn plan(size_bytes: u64, image: Option<ImageId>) -> VolumePlan {
@@ -128,7 +132,7 @@ fn who_is_late_with_making_a_file_longer_cuts_nothing_off() {
 async fn a_volume_from_an_image_has_its_bytes_its_holes_and_its_own_size() {
     let (_data, pool) = pool();
     let image = ImageId::mint();
-    let file = File::create(pool.image_path(image)).unwrap();
+    let file = File::create(pool.own.image_path(image)).unwrap();
     file.write_all_at(&[7; 8192], 1 << 20).unwrap();
     file.set_len(40 << 20).unwrap();
     let plan = plan(64 << 20, Some(image));
@@ -144,9 +148,9 @@ async fn a_volume_from_an_image_has_its_bytes_its_holes_and_its_own_size() {
     assert!(metadata.blocks() * 512 < 1 << 20, "holes were filled");
 }
 
-fn from_qcow2(pool: &FileVolumes, size_bytes: u64, bytes: &[u8]) -> VolumePlan {
+fn from_qcow2(pool: &HostVolumes, size_bytes: u64, bytes: &[u8]) -> VolumePlan {
     let image = ImageId::mint();
-    fs::write(pool.image_path(image), bytes).unwrap();
+    fs::write(pool.own.image_path(image), bytes).unwrap();
     let from = Some(Source {
         image,
         format: ImageFormat::Qcow2,
@@ -168,7 +172,7 @@ async fn a_volume_from_a_qcow2_image_has_the_disk_that_is_inside() {
     let told = progress();
     pool.create(plan.clone(), told.clone()).await.unwrap();
     assert_eq!(*told.borrow(), Percent(100));
-    let path = pool.path(plan.volume);
+    let path = pool.own.path(plan.volume);
     let bytes = fs::read(&path).unwrap();
     assert_eq!(bytes.len(), 64 << 20);
     assert_eq!(bytes[..8192], [7; 8192]);
@@ -194,7 +198,7 @@ async fn a_volume_from_a_qcow2_image_has_the_disk_that_is_inside() {
     assert!(done.status.success(), "{done:?}");
     let plan = from_qcow2(&pool, 25 << 20, &fs::read(&packed).unwrap());
     pool.create(plan.clone(), progress()).await.unwrap();
-    let volume = pool.path(plan.volume);
+    let volume = pool.own.path(plan.volume);
     fs::copy(&volume, &back).unwrap();
     let done = qemu_img(&["compare", "-f", "qcow2", "-F", "raw", &packed, &back]).unwrap();
     assert!(done.status.success(), "{done:?}");
@@ -249,7 +253,7 @@ async fn a_qcow2_image_that_cannot_be_used_is_refused_in_words_and_leaves_nothin
         assert_eq!(fault.code, code, "{fault:?}");
         assert!(fault.cause.contains(words), "{words}: {fault:?}");
     }
-    assert_eq!(fs::read_dir(&pool.volumes).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&pool.own.volumes).unwrap().count(), 0);
 }
 
 #[tokio::test]
@@ -261,7 +265,7 @@ async fn what_does_not_fit_is_refused_in_words_and_leaves_nothing() {
         .unwrap_err();
     assert_eq!(fault.code, FaultCode::NoSpace);
     let image = ImageId::mint();
-    File::create(pool.image_path(image))
+    File::create(pool.own.image_path(image))
         .unwrap()
         .set_len(2 << 20)
         .unwrap();
@@ -275,7 +279,7 @@ async fn what_does_not_fit_is_refused_in_words_and_leaves_nothing() {
         .await
         .unwrap_err();
     assert_eq!(fault.code, FaultCode::StorageError);
-    assert_eq!(fs::read_dir(&pool.volumes).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&pool.own.volumes).unwrap().count(), 0);
 }
 
 #[tokio::test]
@@ -315,7 +319,7 @@ async fn one_writer_or_many_readers() {
 #[tokio::test]
 async fn leftovers_of_a_power_cut_are_removed_at_start() {
     let (data, pool) = pool();
-    let leftover = pool.volumes.join(format!("{}.tmp", VolumeId::mint()));
+    let leftover = pool.own.volumes.join(format!("{}.tmp", VolumeId::mint()));
     fs::write(&leftover, b"half").unwrap();
     assert_eq!(pool.list().await.unwrap(), []);
     FileVolumes::open_pool(data.path()).unwrap();
@@ -326,8 +330,8 @@ async fn leftovers_of_a_power_cut_are_removed_at_start() {
 async fn a_cancelled_copy_leaves_no_file() {
     let (_data, pool) = pool();
     let image = ImageId::mint();
-    std::fs::write(pool.image_path(image), [7; 8192]).unwrap();
-    let files = || std::fs::read_dir(&pool.volumes).unwrap().count();
+    std::fs::write(pool.own.image_path(image), [7; 8192]).unwrap();
+    let files = || std::fs::read_dir(&pool.own.volumes).unwrap().count();
     let (before, cancelled) = (files(), progress());
     crate::progress::cancel(&cancelled);
     let created = pool.create(plan(1 << 20, Some(image)), cancelled).await;

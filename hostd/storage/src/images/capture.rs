@@ -176,12 +176,11 @@ mod tests {
     use super::*;
     use crate::file::overlays::tests::{Pool, SIZE};
     use crate::fixtures::OpenConverter;
-    use crate::{Overlays, Volumes};
 
     #[tokio::test]
     async fn an_image_has_what_the_guest_reads_and_stays_sparse() {
         for pool in [Pool::new().await, Pool::linked().await] {
-            let (files, overlay) = (&pool.files, pool.overlay(1));
+            let (files, overlay) = (&pool.host, pool.overlay(1));
             pool.write(&[0], 4000, 4);
             files.create_overlay(overlay, 0, SIZE, false).await.unwrap();
             pool.write(&[1, 0], 1000, 2);
@@ -194,7 +193,7 @@ mod tests {
             match pool.linked {
                 None => layers.push((first, Format::Raw)),
                 Some(base) => {
-                    let base = files.open_base(base).await.unwrap();
+                    let base = files.open_base_of(pool.volume, base).await.unwrap();
                     layers.extend([(first, Format::Qcow2), (base, Format::Raw)]);
                 }
             }

@@ -23,7 +23,6 @@ use api::images::{ImageFormat, ImageKind};
 use api::units::Percent;
 use api::{ApiError, ErrorCode, FaultCode};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use hostd_state::Fault;
 use hostd_sys::Upload;
@@ -39,7 +38,7 @@ use crate::convert_process::ConvertProcess;
 use crate::error::{StorageError, at};
 use crate::file::{blocking, list, remove_durably, remove_unfinished, sync_folder};
 use crate::space::Space;
-use crate::{ImageSource, ImageStore, IntoImageSource, NotReceived, Promise};
+use crate::{ImageSource, IntoImageSource, NotReceived, Promise};
 use crate::{Images, Stored};
 
 /// Chunks that may wait between the network and the disk.
@@ -332,34 +331,36 @@ fn fill(
     Ok(file.sync_all().map_err(at("sync", unfinished))?)
 }
 
-impl ImageStore for FileImages {
-    fn content(&self, image: ImageId) -> BoxFuture<'_, Result<File, Fault>> {
-        Box::pin(self.open(image))
+impl FileImages {
+    /// Opens an image for reading.
+    pub async fn content(&self, image: ImageId) -> Result<File, Fault> {
+        self.open(image).await
     }
 
-    fn receive(
+    /// Like [`Self::receive_stream`], with the error that the API reports.
+    pub async fn receive(
         &self,
         image: ImageId,
         promise: Promise,
         bytes: Upload,
-    ) -> BoxFuture<'_, Result<Option<Found>, NotReceived>> {
-        Box::pin(async move {
-            let received = self.receive_stream(image, &promise, bytes).await;
-            Ok(received?)
-        })
+    ) -> Result<Option<Found>, NotReceived> {
+        Ok(self.receive_stream(image, &promise, bytes).await?)
     }
 
-    fn resume(
+    /// Like [`Self::receive`], but keeps what arrived before an interruption. `bytes` begin at
+    /// `offset`, which is at most [`Self::received_bytes`].
+    pub async fn resume(
         &self,
         image: ImageId,
         promise: Promise,
         offset: u64,
         bytes: Upload,
-    ) -> BoxFuture<'_, Result<Option<Found>, NotReceived>> {
-        Box::pin(async move { Ok(self.resume_stream(image, &promise, offset, bytes).await?) })
+    ) -> Result<Option<Found>, NotReceived> {
+        Ok(self.resume_stream(image, &promise, offset, bytes).await?)
     }
 
-    fn received_bytes(&self, image: ImageId) -> u64 {
+    /// The number of bytes kept from an interrupted upload.
+    pub fn received_bytes(&self, image: ImageId) -> u64 {
         self.partial(image).map_or(0, |(len, _)| len)
     }
 }

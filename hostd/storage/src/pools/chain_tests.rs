@@ -8,8 +8,7 @@ use api::units::Percent;
 use super::*;
 use crate::file::overlays::tests::{SIZE, open};
 use crate::file::shared::tests::mounted;
-use crate::transfer::Transfers;
-use crate::{DiskLayers, Overlays, VolumePlan, Volumes};
+use crate::{DiskLayers, Overlay, Progress, VolumePlan};
 
 struct InPool(PoolId);
 
@@ -43,7 +42,7 @@ async fn chains_work_in_a_pool_that_is_run_as_block_devices() {
     host.create_overlay(overlay, 0, SIZE, false).await.unwrap();
     assert_eq!(host.overlays().await.unwrap(), [overlay]);
     assert_eq!(host.list_pool_overlays(pool).await.unwrap(), [overlay]);
-    assert_eq!(host.own.overlays().await.unwrap(), []);
+    assert_eq!(host.own.find_overlays().unwrap(), []);
 
     let disk = DiskLayers {
         volume,

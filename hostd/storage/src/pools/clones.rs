@@ -65,7 +65,7 @@ impl HostVolumes {
         let copied = copied.await;
         if let Some(pool) = scratch.filter(|_| copied.is_err()) {
             let object = Object::Volume(scratch_id(volume));
-            pool.work(object, move |driver| {
+            pool.run_job(object, move |driver| {
                 delete_scratch_of(driver, volume, is_across)
             })
             .await?;
@@ -73,8 +73,10 @@ impl HostVolumes {
         copied
     }
 
-    /// See [`super::Pools::remove_orphaned_scratch`].
-    pub(super) async fn sweep_scratch(
+    /// Removes the scratch clones that abandoned copies have left in their source pool. `copies` is
+    /// awaited after the pool has been listed, and must then yield every volume that is being
+    /// created as a copy on any host.
+    pub async fn remove_orphaned_scratch(
         &self,
         pool: PoolId,
         copies: impl Future<Output = Result<Vec<VolumeId>, Fault>> + Send,
@@ -83,7 +85,7 @@ impl HostVolumes {
             return Ok(());
         };
         let mut found = BTreeSet::new();
-        for object in devices.survey(|driver| driver.list_all()).await? {
+        for object in devices.call_pool(|driver| driver.list_all()).await? {
             if let Object::Volume(id) = object
                 && is_scratch(id)
             {
@@ -104,7 +106,7 @@ impl HostVolumes {
                 continue;
             }
             let object = Object::Volume(id);
-            let deleted = devices.work(object, move |driver| driver.delete(object));
+            let deleted = devices.run_job(object, move |driver| driver.delete(object));
             match deleted.await {
                 Ok(()) => info!(%pool, %id, "removed the scratch clone of an abandoned copy"),
                 Err(fault) => {
@@ -226,7 +228,7 @@ pub(super) async fn open_layers(
         Pool::Devices(pool) => pool,
     };
     if (pool.driver.chains()).is_some_and(|it| plan.is_head || it.device_layers().is_some()) {
-        let opened = pool.ask(Object::Volume(plan.of), move |driver| {
+        let opened = pool.call(Object::Volume(plan.of), move |driver| {
             open_chain(driver, plan.of, &plan.files, plan.linked, plan.is_head)
         });
         return opened.await;
@@ -236,7 +238,7 @@ pub(super) async fn open_layers(
     } else {
         scratch_id(plan.volume)
     };
-    let device = pool.work(Object::Volume(volume), move |driver| {
+    let device = pool.run_job(Object::Volume(volume), move |driver| {
         if !plan.is_head {
             driver.clone_volume(&CopyPlan { volume, ..plan }, &progress)?;
         }
@@ -256,11 +258,10 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::Volumes;
     use crate::file::overlays::tests::{SIZE, open};
     use crate::file::shared::Place;
     use crate::file::shared::tests::mounted;
-    use crate::pools::{Places, Pools};
+    use crate::pools::Places;
 
     struct Placed(BTreeMap<VolumeId, PoolId>);
 

@@ -15,14 +15,11 @@ use super::keys::CopyKeys;
 use super::pool::Wait;
 use crate::driver::DriverError;
 use crate::images::fill::{stream_image, write_image};
-use crate::{CopyPlan, Overlays as _, Progress, VolumePlan};
+use crate::{CopyPlan, Progress, VolumePlan};
 
 impl HostVolumes {
-    pub(super) async fn create_volume(
-        &self,
-        mut plan: VolumePlan,
-        progress: Progress,
-    ) -> Result<(), Fault> {
+    /// Durably creates a volume. Idempotent.
+    pub async fn create(&self, mut plan: VolumePlan, progress: Progress) -> Result<(), Fault> {
         let keys = match plan.from {
             Some(from) => self.copy_keys(KeyOwner::Image(from.image), plan.volume)?,
             None => CopyKeys::default(),
@@ -57,11 +54,8 @@ impl HostVolumes {
         self.check_imported_lun(self.places.volume_of(stored)).await
     }
 
-    pub(super) async fn create_copy(
-        &self,
-        mut plan: CopyPlan,
-        progress: Progress,
-    ) -> Result<(), Fault> {
+    /// Durably creates a volume that is a full copy of another. Idempotent.
+    pub async fn copy(&self, mut plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
         let source = self.placement(plan.of);
         let keys = self.copy_keys(KeyOwner::Volume(plan.of), plan.volume)?;
         self.confirm(source).await?;

@@ -21,7 +21,7 @@ use super::write_rates::length_ahead;
 use crate::attachment::empty_base;
 use crate::driver::{self, Access, DeviceLayers, PoolDriver};
 use crate::writer::{VolumeWriter, next_length};
-use crate::{Volumes, locked};
+use crate::{Overlay, locked};
 
 /// A disk of a VM, and a pool in which the VM's process may write to one of its layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,15 +114,42 @@ impl HostVolumes {
         device_layers(&*pool.driver).is_some().then_some(pool)
     }
 
+    /// Whether the volume's pool has [`DeviceLayers`], so that layer 0 is a qcow2 image and every
+    /// attachment ends in a base. Does not block.
+    pub fn has_device_layers(&self, volume: VolumeId) -> bool {
+        self.layered_pool(self.places.of_volume(volume)).is_some()
+    }
+
+    /// Extends layer `into` before a running VM merges `overlay` into it.
+    pub async fn prepare_merge(&self, overlay: Overlay, into: u32) -> Result<(), Fault> {
+        let overlay = self.stored_overlay(overlay);
+        self.with_layers(overlay.volume, move |it| it.prepare_merge(overlay, into))
+            .await
+    }
+
+    /// See [`DeviceLayers::refresh_layers`]. Does nothing in other pools.
+    pub async fn refresh_layers(&self, volume: VolumeId) -> Result<(), Fault> {
+        let volume = self.stored(volume);
+        self.with_layers(volume, move |it| it.refresh_layers(volume))
+            .await
+    }
+
+    /// See [`DeviceLayers::record_volume`]. Does nothing in other pools.
+    pub async fn record_volume(&self, volume: VolumeId) -> Result<(), Fault> {
+        let volume = self.stored(volume);
+        self.with_layers(volume, move |it| it.record_volume(volume))
+            .await
+    }
+
     /// Runs a call for a volume whose pool has [`DeviceLayers`], without waiting for the volume's
     /// other calls. Does nothing in other pools.
-    pub(super) async fn with_layers(
+    async fn with_layers(
         &self,
         volume: VolumeId,
         call: impl FnOnce(&dyn DeviceLayers) -> driver::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
         match self.layered_pool(self.places.of_volume(self.places.volume_of(volume))) {
-            Some(pool) => pool.survey(move |it| call(required(it)?)).await,
+            Some(pool) => pool.call_pool(move |it| call(required(it)?)).await,
             None => Ok(()),
         }
     }
@@ -154,8 +181,9 @@ impl HostVolumes {
         Ok(writer)
     }
 
-    /// A VM process names the device, so only layers of its own `disks` are considered.
-    pub(super) async fn extend_device(
+    /// Extends a device whose image is near its end, and returns whether it did. A VM process names
+    /// the device, so only layers of its own `disks` are considered.
+    pub async fn extend_layer(
         &self,
         disks: &[GrowingDisk],
         used: DeviceUse,
@@ -184,7 +212,7 @@ impl HostVolumes {
         let Some((pool, volume, number, Some(wanted))) = disks.iter().find_map(find) else {
             return Ok(false);
         };
-        let extended = pool.survey(move |it| required(it)?.extend_layer(volume, number, wanted));
+        let extended = pool.call_pool(move |it| required(it)?.extend_layer(volume, number, wanted));
         let length = extended.await?;
         info!(%volume, number, length, used = used.used_bytes, "extended a layer");
         Ok(true)

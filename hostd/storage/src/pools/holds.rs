@@ -30,7 +30,8 @@ enum Contents {
 }
 
 impl HostVolumes {
-    pub(super) async fn replace_move_mark(
+    /// Durably sets or removes the mark on the copy `stored` in `pool`.
+    pub async fn set_move_mark(
         &self,
         pool: PoolId,
         stored: VolumeId,
@@ -48,7 +49,9 @@ impl HostVolumes {
         replaced.await
     }
 
-    pub(super) async fn reason_to_hold(&self, volume: VolumeId) -> Result<Option<Fault>, Fault> {
+    /// Why an unseen volume must be [held](hostd_state::transitions::volumes::held), if it must.
+    /// Only reads.
+    pub async fn find_hold(&self, volume: VolumeId) -> Result<Option<Fault>, Fault> {
         if !self.keeps_labels(self.places.of_volume(volume)) {
             return self.check_recovered_lun(volume).await;
         }

@@ -31,7 +31,6 @@ const READS_PER_CHECK: u32 = 4;
 const BLOCK: usize = 4096;
 const WRITES_POLL: Duration = Duration::from_millis(100);
 
-type Pids<'a> = dyn Fn(VmId) -> Option<u32> + 'a;
 /// The checks of one pool.
 pub(super) type IoChecks = BTreeMap<Target, Check>;
 
@@ -58,16 +57,18 @@ pub(super) struct Check {
 struct Block([u8; BLOCK]);
 
 impl HostVolumes {
-    /// See [`super::Pools::vms_with_io`].
-    pub(super) fn check_io(&self, id: PoolId, pid: &Pids<'_>) -> Option<Vec<VmId>> {
+    /// The VMs whose I/O works although this host has reported their pool as unavailable. Does not
+    /// block: regular calls keep the checks running.
+    pub fn vms_with_io(&self, id: PoolId, pid: &dyn Fn(VmId) -> Option<u32>) -> Vec<VmId> {
         let (host, now) = (self.place.host, Instant::now());
         let block = locked(&self.blocks).get(&id).cloned();
         let mut checks = locked(&self.io_checks);
         let checks = checks.entry(id).or_default();
         checks.retain(|_, check| check.begin_round());
-        let mut vms = self.places.query(|state| Some(state.stuck_on(host, id)))?;
+        let stuck = self.places.query(|state| Some(state.stuck_on(host, id)));
+        let mut vms = stuck.unwrap_or_default();
         if vms.is_empty() {
-            return None;
+            return vms;
         }
         let mapped = block.map(|it| it.driver.independent_devices());
         vms.retain(|vm| {
@@ -92,7 +93,7 @@ impl HostVolumes {
             }
             works
         });
-        Some(vms)
+        vms
     }
 }
 

@@ -149,9 +149,10 @@ impl HostVolumes {
         self.check_label(self.places.volume_of(stored), &found, wanted.as_ref())
     }
 
-    /// Deletes a volume, and any second copy that an abandoned change of its key has left. If the
-    /// volume itself is missing, that copy may hold its data and stays.
-    pub(super) async fn remove_copies(&self, volume: VolumeId) -> Result<(), Fault> {
+    /// Durably deletes a volume with all its layers, and any second copy that an abandoned change
+    /// of its key has left. If the volume itself is missing, that copy may hold its data and stays.
+    /// Idempotent.
+    pub async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
         let Placement { pool, stored, .. } = self.placement(volume);
         let cluster_key = self
             .places
@@ -202,8 +203,9 @@ impl HostVolumes {
         is_iscsi != Some(true)
     }
 
-    /// See [`super::Pools::refresh_key_label`].
-    pub(super) async fn rewrite_label(&self, volume: VolumeId) -> Result<(), Fault> {
+    /// Updates the label that is stored with an encrypted volume, after its key has been rewrapped.
+    /// Never replaces the label of another key.
+    pub async fn refresh_key_label(&self, volume: VolumeId) -> Result<(), Fault> {
         let (placement, this) = (self.placement(volume), self.clone());
         let label = self.label(KeyOwner::Volume(volume))?;
         let Some(label) = label.filter(|_| self.keeps_labels(placement.pool)) else {
@@ -242,8 +244,9 @@ impl HostVolumes {
         Ok(driver.set_key_label(stored, label)?)
     }
 
-    /// See [`super::Pools::find_key_change`].
-    pub(super) async fn compare_unseen(
+    /// Compares an unseen volume's key and stored ID with its pool, and returns the correction that
+    /// the state needs. Fails with `volume_changed` if the pool has the volume under both IDs.
+    pub async fn find_key_change(
         &self,
         volume: VolumeId,
     ) -> Result<Option<EncryptionChange>, Fault> {

@@ -225,7 +225,6 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::Overlays as _;
     use crate::file::overlays::tests::{Pool, SIZE};
 
     #[tokio::test]
@@ -233,7 +232,7 @@ mod tests {
         for pool in [Pool::new().await, Pool::linked().await] {
             for (number, on) in [(1, 0), (2, 1), (3, 0)] {
                 let created = pool
-                    .files
+                    .host
                     .create_overlay(pool.overlay(number), on, 2 * SIZE, false);
                 created.await.unwrap();
             }

@@ -131,14 +131,15 @@ fn read_states(files: &FileVolumes) -> driver::Result<Listing> {
 }
 
 impl HostVolumes {
-    pub(super) async fn read_contents(&self, storage: Storage) -> Result<Listing, Fault> {
+    /// Reads what the survey needs to know about a storage.
+    pub async fn list_contents(&self, storage: Storage) -> Result<Listing, Fault> {
         let (pool, mut listing) = (storage.pool(), Listing::default());
         // A LUN of an iSCSI pool does not carry its volume's ID.
         if !self.keeps_labels(pool) {
             return Ok(listing);
         }
         let index = Arc::new(match self.pool(pool)? {
-            Pool::Devices(devices) => devices.survey(read_index).await?,
+            Pool::Devices(devices) => devices.call_pool(read_index).await?,
             Pool::Folder(store) => {
                 listing = store.ask(|files| Ok(read_states(&files)?)).await?;
                 store.ask(|files| Ok(read_index(&files)?)).await?
@@ -193,8 +194,9 @@ impl HostVolumes {
         Ok(listing)
     }
 
-    /// Checks the request again after waiting for the pool. Data that is open or locked stays.
-    pub(super) async fn delete_requested(&self, deletion: Deletion) -> Result<(), Fault> {
+    /// Deletes unknown data, if the replicated state still has the request after the wait for the
+    /// pool. Data that is open or locked stays.
+    pub async fn delete_unknown(&self, deletion: Deletion) -> Result<(), Fault> {
         let (id, object) = match deletion.data {
             Data::Volume(id) => (id, Object::Volume(id)),
             Data::State(vm, epoch) => (VolumeId(vm.0), Object::VmState(vm, epoch)),

@@ -55,7 +55,7 @@ pub enum Leftover {
 
 impl HostVolumes {
     /// Runs blocking work on the threads of `pool`, for as long as it takes.
-    async fn work_in<R: Send + 'static>(
+    pub(super) async fn work_in<R: Send + 'static>(
         &self,
         pool: Option<PoolId>,
         work: impl FnOnce(FileVolumes) -> Result<R, StorageError> + Send + 'static,
@@ -257,7 +257,6 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::Volumes;
     use crate::pools::transfer::tests::{count_files, fill, host, volume};
 
     #[tokio::test]
@@ -311,7 +310,7 @@ mod tests {
 
         let (progress, seen) = watch::channel(Percent(0));
         let copy = || host.copy_files(plan.clone(), progress.clone());
-        let writer = host.own.open(files.volume, false).await.unwrap();
+        let writer = crate::file::open_locked(&host.own.path(files.volume), false).unwrap();
         assert_eq!(copy().await.unwrap_err().code, FaultCode::VolumeInUse);
         drop(writer);
         let pool = host.work_in(to, Ok).await.unwrap();
@@ -327,11 +326,11 @@ mod tests {
         assert!(copy().await.is_err());
         assert!(read(&pool) == expected);
         assert_eq!(
-            host.is_copy_verified(others.vm, files.volume).await,
+            host.is_verified(others.vm, files.volume.into()).await,
             Ok(true)
         );
         assert!(
-            host.presence_map(others.vm, files.volume)
+            host.presence_map(others.vm, files.volume.into())
                 .await
                 .unwrap()
                 .is_some()

@@ -1,36 +1,26 @@
-//! Implements [`Overlays`]: routes snapshot calls to the pool of the volume, or to the VM's folder.
+//! The snapshots of volumes: qcow2 overlays, or native snapshots in a pool without chains.
 
 use std::fs::File;
 
 use api::FaultCode;
-use api::ids::{TaskId, VmId, VolumeId};
+use api::ids::{PoolId, TaskId, VolumeId};
 use hostd_state::records::vms::snapshots::SnapshotAct;
 use hostd_state::{Fault, State};
 use tracing::warn;
 
 use super::pool::{Pool, Wait};
-use super::{HostVolumes, Store, layout, on};
+use super::{HostVolumes, layout};
+use crate::Overlay;
 use crate::driver::{DriverError, Object, Snapshot};
-use crate::vm_state::Need;
-use crate::{Overlay, Overlays};
 
-/// The task that is reverting a volume to this snapshot. No guest writes until it has ended.
-fn reverting_task(state: &State, snapshot: Snapshot) -> Option<TaskId> {
-    let vms = state
-        .vms()
-        .filter(|vm| vm.snapshots.include(snapshot.volume));
-    vms.filter_map(|vm| vm.snapshots.work.as_ref())
-        .find(|work| work.act == SnapshotAct::Revert && work.number == snapshot.number)
-        .map(|work| work.task)
-}
-
-impl Overlays for HostVolumes {
-    async fn overlays(&self) -> Result<Vec<Overlay>, Fault> {
+impl HostVolumes {
+    /// The complete overlays in local storage and in all pools that respond.
+    pub async fn overlays(&self) -> Result<Vec<Overlay>, Fault> {
         let mut found = Vec::new();
         for (id, pool) in self.known_pools() {
             found.push((id, pool.overlays().await));
         }
-        // One that can not be looked through keeps what it has until it can, and is no reason for another to do so.
+        // A pool that cannot be listed must not hide the overlays of the others.
         let found = found.into_iter().filter_map(|(pool, found)| match found {
             Ok(overlays) => Some(overlays),
             Err(fault) if fault.code == FaultCode::PoolAway => None,
@@ -47,7 +37,15 @@ impl Overlays for HostVolumes {
         Ok(self.current_overlays(found.flatten().collect()))
     }
 
-    async fn create_overlay(
+    /// The complete overlays in one pool.
+    pub async fn list_pool_overlays(&self, pool: PoolId) -> Result<Vec<Overlay>, Fault> {
+        let found = self.pool(Some(pool))?.overlays().await?;
+        Ok(self.current_overlays(found))
+    }
+
+    /// Durably creates an empty overlay on layer `on`, and flushes that layer unless a `running` VM
+    /// does so itself. Idempotent.
+    pub async fn create_overlay(
         &self,
         overlay: Overlay,
         on: u32,
@@ -62,7 +60,8 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn open_overlay(&self, overlay: Overlay, read_only: bool) -> Result<File, Fault> {
+    /// Opens an overlay, locked like a volume.
+    pub async fn open_overlay(&self, overlay: Overlay, read_only: bool) -> Result<File, Fault> {
         let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         pool.call_chains(overlay.volume, Wait::Briefly, move |it| {
@@ -71,7 +70,9 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn merge_overlay(
+    /// Durably writes an overlay's data to layer `into`. The overlay stays and reads as before,
+    /// also after a failure.
+    pub async fn merge_overlay(
         &self,
         overlay: Overlay,
         into: u32,
@@ -85,7 +86,9 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn open_merge_target(&self, volume: VolumeId, number: u32) -> Result<File, Fault> {
+    /// Opens a layer for a running VM to merge an overlay into: writable, and not locked, because
+    /// the VM's process holds the lock.
+    pub async fn open_merge_target(&self, volume: VolumeId, number: u32) -> Result<File, Fault> {
         let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call_chains(volume, Wait::Briefly, move |it| {
@@ -94,7 +97,8 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
+    /// Durably removes an overlay. Idempotent.
+    pub async fn remove_overlay(&self, overlay: Overlay) -> Result<(), Fault> {
         let overlay = self.stored_overlay(overlay);
         let pool = self.pool_of(overlay.volume)?;
         // The volume may have moved to a pool without chains since.
@@ -104,11 +108,13 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn check_layers(&self, volume: VolumeId) -> Result<(), Fault> {
+    /// Fails if a volume's layers are not those in the replicated state.
+    pub async fn check_layers(&self, volume: VolumeId) -> Result<(), Fault> {
         self.check_layout(volume, layout::Purpose::Derive).await
     }
 
-    async fn has_native_snapshot(&self, mut snapshot: Snapshot) -> Result<bool, Fault> {
+    /// Whether a pool without chains has this snapshot.
+    pub async fn has_native_snapshot(&self, mut snapshot: Snapshot) -> Result<bool, Fault> {
         snapshot.volume = self.stored(snapshot.volume);
         let pool = self.pool_of(snapshot.volume)?;
         pool.call(snapshot.volume, Wait::Moderately, move |it| {
@@ -117,7 +123,8 @@ impl Overlays for HostVolumes {
         .await
     }
 
-    async fn native_snapshot(&self, act: SnapshotAct, snapshot: Snapshot) -> Result<(), Fault> {
+    /// Takes, reverts to or deletes a snapshot of a volume in a pool without chains. Idempotent.
+    pub async fn native_snapshot(&self, act: SnapshotAct, snapshot: Snapshot) -> Result<(), Fault> {
         let task = self.places.query(|state| reverting_task(state, snapshot));
         let volume = self.stored(snapshot.volume);
         let snapshot = Snapshot { volume, ..snapshot };
@@ -127,7 +134,7 @@ impl Overlays for HostVolumes {
         }
         if let (SnapshotAct::Revert, Pool::Devices(pool), Some(task)) = (act, &pool, task) {
             let revert =
-                pool.work_once(Object::Volume(volume), task, move |it| it.revert(snapshot));
+                pool.run_job_once(Object::Volume(volume), task, move |it| it.revert(snapshot));
             return revert.await;
         }
         let wait = match act {
@@ -141,28 +148,14 @@ impl Overlays for HostVolumes {
         });
         done.await
     }
+}
 
-    async fn keep_state(&self, vm: VmId, generation: u64, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, work, files => files.keep_state(vm, generation, number))
-    }
-
-    async fn restore_state(&self, vm: VmId, number: u32, generation: u64) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, work, files => files.restore_state(vm, number, generation))
-    }
-
-    async fn keep_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.keep_firmware(vm, number))
-    }
-
-    async fn count_kept(&self, vm: VmId, number: u32) -> Result<u8, Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.count_kept(vm, number))
-    }
-
-    async fn restore_firmware(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.restore_firmware(vm, number))
-    }
-
-    async fn drop_kept(&self, vm: VmId, number: u32) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.drop_kept(vm, number))
-    }
+/// The task that is reverting a volume to this snapshot. No guest writes until it has ended.
+fn reverting_task(state: &State, snapshot: Snapshot) -> Option<TaskId> {
+    let vms = state
+        .vms()
+        .filter(|vm| vm.snapshots.include(snapshot.volume));
+    vms.filter_map(|vm| vm.snapshots.work.as_ref())
+        .find(|work| work.act == SnapshotAct::Revert && work.number == snapshot.number)
+        .map(|work| work.task)
 }

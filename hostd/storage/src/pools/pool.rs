@@ -69,12 +69,12 @@ impl Pool {
         match self {
             Self::Folder(store) => in_folder(store, wait, job).await,
             Self::Devices(pool) => match wait {
-                Wait::Briefly | Wait::Moderately => pool.ask(object, job).await,
+                Wait::Briefly | Wait::Moderately => pool.call(object, job).await,
                 Wait::WhileHealthy => {
-                    pool.while_healthy(Duration::MAX, pool.work(object, job))
+                    pool.while_healthy(Duration::MAX, pool.run_job(object, job))
                         .await
                 }
-                Wait::Indefinitely => pool.work(object, job).await,
+                Wait::Indefinitely => pool.run_job(object, job).await,
             },
         }
     }
@@ -96,7 +96,7 @@ impl Pool {
             Box::new(|it| it.chains().map_or(Ok(Vec::new()), |it| it.list_layers()));
         match self {
             Self::Folder(store) => in_folder(store, Wait::Briefly, list).await,
-            Self::Devices(pool) => pool.survey(list).await,
+            Self::Devices(pool) => pool.call_pool(list).await,
         }
     }
 }

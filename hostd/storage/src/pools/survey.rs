@@ -152,11 +152,12 @@ async fn briefly<R: Send + 'static>(
 }
 
 impl HostVolumes {
-    pub(super) async fn survey_pool(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
+    /// Measures a pool, or with `None` local storage.
+    pub async fn survey(&self, pool: Option<PoolId>) -> Result<Survey, Fault> {
         let survey = match self.pool(pool)? {
             Pool::Folder(store) => scan(store, FileVolumes::survey).await?,
             Pool::Devices(devices) => {
-                let used = devices.survey(|driver| driver.volume_usage()).await?;
+                let used = devices.call_pool(|driver| driver.volume_usage()).await?;
                 Survey {
                     used: used.into_iter().collect(),
                     ..Survey::default()
@@ -167,7 +168,9 @@ impl HostVolumes {
         Ok(translated.unwrap_or(survey))
     }
 
-    pub(super) async fn list_firmware_states(
+    /// The VMs with UEFI variables or TPM state in a pool, each with the epoch of its oldest state
+    /// volume, or 0.
+    pub async fn firmware_states(
         &self,
         pool: Option<PoolId>,
     ) -> Result<BTreeMap<VmId, u64>, Fault> {
@@ -176,7 +179,7 @@ impl HostVolumes {
             Pool::Devices(devices) => devices,
         };
         let mut found = BTreeMap::new();
-        for object in devices.survey(|driver| driver.list()).await? {
+        for object in devices.call_pool(|driver| driver.list()).await? {
             if let Object::VmState(vm, epoch) = object {
                 let oldest = found.entry(vm).or_insert(epoch);
                 *oldest = epoch.min(*oldest);
@@ -185,11 +188,8 @@ impl HostVolumes {
         Ok(found)
     }
 
-    pub(super) async fn store_overcommit(
-        &self,
-        pool: Option<PoolId>,
-        percent: u32,
-    ) -> Result<(), Fault> {
+    /// Lets the volumes of a file pool add up to this percentage of its size. Idempotent.
+    pub async fn set_overcommit(&self, pool: Option<PoolId>, percent: u32) -> Result<(), Fault> {
         match self.pool(pool)? {
             Pool::Folder(store) => {
                 briefly(store, move |files| files.store_overcommit(percent)).await
@@ -206,7 +206,7 @@ mod tests {
     use api::units::Percent;
 
     use crate::file::overlays::tests::{Pool, SIZE};
-    use crate::{Overlays, Progress, VolumePlan, Volumes};
+    use crate::{Progress, VolumePlan};
 
     use super::*;
 
@@ -215,7 +215,7 @@ mod tests {
         let pool = Pool::new().await;
         let before = pool.files.survey().unwrap().used[&pool.volume];
         assert!((1..SIZE / 4).contains(&before), "{before}");
-        let overlay = pool.files.create_overlay(pool.overlay(1), 0, SIZE, false);
+        let overlay = pool.host.create_overlay(pool.overlay(1), 0, SIZE, false);
         overlay.await.unwrap();
         pool.write(&[1, 0], 4000, 7);
         let survey = pool.files.survey().unwrap();
@@ -232,7 +232,7 @@ mod tests {
         let size = pool.files.space().unwrap().size_bytes;
         let create = || {
             let plan = VolumePlan::empty(VolumeId::mint(), size);
-            pool.files.create(plan, Progress::new(Percent(0)))
+            pool.host.create(plan, Progress::new(Percent(0)))
         };
         let full = create().await.unwrap_err();
         assert_eq!(full.code, FaultCode::NoSpace);

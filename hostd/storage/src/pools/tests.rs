@@ -1,8 +1,9 @@
 //! Calls reach the pool that the replicated state names, and no other.
 
 use super::*;
+use crate::file::shared::PoolPlan;
 use crate::file::shared::tests::mounted;
-use crate::{Overlays, VolumePlan, Volumes};
+use crate::{Overlay, VolumePlan};
 use api::FaultCode;
 use api::ids::HostId;
 use api::pools::PoolKind;
@@ -83,7 +84,7 @@ async fn a_vm_is_claimed_in_its_pool() {
     volumes.shared().insert(pool, mounted(data.path()));
     volumes.claim(vm, 7).await.unwrap();
     assert_eq!(volumes.claims().await.unwrap(), [(vm, 7)]);
-    assert_eq!(own.claims().await.unwrap(), []);
+    assert_eq!(own.claims.list().unwrap(), []);
     volumes.remove_claims(vm).await.unwrap();
     assert_eq!(volumes.claims().await.unwrap(), []);
 }

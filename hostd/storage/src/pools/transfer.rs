@@ -1,7 +1,7 @@
 //! Transfers the host-local files of a VM to another host, for a live migration.
 //!
 //! The daemons copy the files that do not change while the VM runs. The VM processes then mirror
-//! each writable disk into the empty head file that [`Transfers::receive_files`] has created.
+//! each writable disk into the empty head file that [`HostVolumes::receive_files`] has created.
 //! Both hosts derive every file name from the replicated state; a peer never names a file.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ use crate::pools::pool::Wait;
 use crate::pools::{HostVolumes, Store};
 use crate::vm_state::vm_key::VmHome;
 use crate::vm_state::{Need, remove_state_volumes};
-use crate::{Attachment, DiskLayers, FirmwareFiles, TpmState, Volumes};
+use crate::{Attachment, DiskLayers, FirmwareFiles, TpmState};
 
 mod devices;
 pub(crate) mod files;
@@ -227,56 +227,174 @@ impl TransferPlan {
 ///
 /// The `*_incoming` methods lock local files. They leave files in shared pools unlocked, because
 /// the source holds those locks until the switch-over.
-pub trait Transfers: Send + Sync + 'static {
+impl HostVolumes {
     /// Source: writes the plan's immutable files, sparse and checksummed. Returns the bytes sent.
-    fn send_files(
+    pub async fn send_files(
         &self,
         plan: &TransferPlan,
         to: &mut (impl AsyncWrite + Unpin + Send),
-    ) -> impl Future<Output = Result<u64, Fault>> + Send;
+    ) -> Result<u64, Fault> {
+        for files in &plan.volumes {
+            self.check_source(None, self.stored(files.volume)).await?;
+            self.check_layout(files.volume, Purpose::Move).await?;
+        }
+        let mut plan = plan.clone();
+        if let Some(files) = &mut plan.vm_files {
+            let store = Store::Own(Box::new(self.own.clone()));
+            let unknown = self.unknown_snapshots(&store, files).await?;
+            wire::send_unknown(&unknown.numbers, to).await?;
+            files.snapshots.extend(unknown.numbers);
+        }
+        let mut bytes = wire::send(self.stored_entries(&plan), to).await?;
+        if let Some(files) = &mut plan.state_volume {
+            let store = self.home(plan.vm, Need::Existing).await?;
+            let exists = matches!(store, Store::Shared(_));
+            let unknown = self.unknown_snapshots(&store, files).await?;
+            // 0 without a state volume; otherwise 1 plus the unknown snapshots with saved memory.
+            to.write_u8(if exists {
+                unknown.with_memory.saturating_add(1)
+            } else {
+                0
+            })
+            .await
+            .map_err(DriverError::from)?;
+            if exists {
+                wire::send_unknown(&unknown.numbers, to).await?;
+                files.snapshots.extend(unknown.numbers);
+                bytes += wire::send(store.work(Ok).await?.vm_entries(files), to).await?;
+            }
+        }
+        for device in &plan.devices {
+            bytes += self.send_device(*device, to).await?;
+        }
+        Ok(bytes)
+    }
 
     /// Destination: durably stores what [`Self::send_files`] wrote, and creates the empty head
     /// files. Replaces the leftovers of earlier migrations. Reads nothing past the last file.
-    fn receive_files(
+    pub async fn receive_files(
         &self,
         plan: &TransferPlan,
         from: &mut (impl AsyncRead + Unpin + Send),
-    ) -> impl Future<Output = Result<(), Fault>> + Send;
+    ) -> Result<(), Fault> {
+        self.remove_private(plan).await?;
+        for files in &plan.volumes {
+            self.prepare_label(files.volume).await?;
+        }
+        let (mut plan, unknown) = (plan.clone(), wire::receive_start(from).await?);
+        if let Some(files) = &mut plan.vm_files {
+            files.snapshots.extend(unknown);
+        }
+        wire::receive(&self.own, self.stored_entries(&plan), from).await?;
+        if let Some(files) = &mut plan.state_volume
+            && let Some(extra) = from
+                .read_u8()
+                .await
+                .map_err(DriverError::from)?
+                .checked_sub(1)
+        {
+            let (vm, home) = (plan.vm, self.places.of_vm(plan.vm));
+            let store = self
+                .vm_store_with_room(home, vm, Need::Incoming, extra)
+                .await?;
+            let pool = store
+                .work(move |pool| pool.remove_vm_files(vm).map(|()| pool))
+                .await?;
+            files.snapshots.extend(wire::receive_start(from).await?);
+            wire::receive(&pool, pool.vm_entries(files), from).await?;
+        }
+        for device in &plan.devices {
+            self.receive_device(*device, from).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::attach_disk`], while the source still uses the disk.
+    pub async fn attach_incoming(
+        &self,
+        disk: DiskLayers<'_>,
+        read_only: bool,
+    ) -> Result<Attachment, Fault> {
+        let placement = self.placement(disk.volume);
+        let key = self.key(KeyOwner::Volume(disk.volume))?;
+        let opened = self.open_incoming(disk.volume, disk.chain, disk.linked, read_only);
+        let (head, backing) = opened.await?;
+        self.confirm(placement).await?;
+        Ok(Attachment { head, backing, key })
+    }
 
     /// Opens the head and the backing files of a volume. `files` are their numbers, head first.
-    fn open_incoming(
+    async fn open_incoming(
         &self,
         volume: VolumeId,
         files: &[u32],
         linked: Option<ImageId>,
         read_only: bool,
-    ) -> impl Future<Output = Result<(File, Vec<File>), Fault>> + Send;
-
-    /// Like [`Volumes::attach_disk`], while the source still uses the disk.
-    fn attach_incoming(
-        &self,
-        disk: DiskLayers<'_>,
-        read_only: bool,
-    ) -> impl Future<Output = Result<Attachment, Fault>> + Send;
+    ) -> Result<(File, Vec<File>), Fault> {
+        let incoming = self.places.query(|state| state.incoming_pool(volume));
+        let pool = self.pool(incoming.or_else(|| self.places.of_volume(volume)))?;
+        let (stored, chain) = (self.stored(volume), files.to_vec());
+        let opened = pool.call(stored, Wait::Briefly, move |driver| match driver.chains() {
+            Some(chains) => chains.attach_incoming(stored, &chain, read_only),
+            None if read_only => Ok((driver.attach(stored, Access::ReadOnly)?, Vec::new())),
+            None => Ok((driver.attach(stored, Access::Migrating)?, Vec::new())),
+        });
+        let (head, mut backing) = opened.await?;
+        if let Some(image) = linked {
+            backing.push(self.open_base_of(volume, image).await?);
+        } else if self.has_device_layers(volume) {
+            backing.push(crate::attachment::empty_base().map_err(DriverError::from)?);
+        }
+        Ok((head, backing))
+    }
 
     /// Opens the firmware and the VM's UEFI variables.
-    fn firmware_incoming(
+    pub async fn firmware_incoming(
         &self,
         vm: VmId,
         secure_boot: bool,
-    ) -> impl Future<Output = Result<FirmwareFiles, Fault>> + Send;
+    ) -> Result<FirmwareFiles, Fault> {
+        self.in_incoming_home(vm, move |home, open| {
+            home.incoming_firmware(secure_boot, open)
+        })
+        .await
+    }
 
     /// Opens the VM's TPM state.
-    fn tpm_incoming(&self, vm: VmId) -> impl Future<Output = Result<TpmState, Fault>> + Send;
+    pub async fn tpm_incoming(&self, vm: VmId) -> Result<TpmState, Fault> {
+        self.in_incoming_home(vm, |home, open| home.incoming_tpm(open))
+            .await
+    }
 
     /// Durably removes the plan's files from this host. Idempotent. The plan must be current.
     ///
     /// Fails with `volume_in_use` while a process has a file open, and with `vm_is_here` on the
     /// host that owns the VM.
-    fn remove_files(&self, plan: &TransferPlan) -> impl Future<Output = Result<(), Fault>> + Send;
-}
+    pub async fn remove_files(&self, plan: &TransferPlan) -> Result<(), Fault> {
+        self.remove_private(plan).await?;
+        if let Some(pool) = self.state_volume_pool(self.places.of_vm(plan.vm))? {
+            remove_state_volumes(&pool, plan.vm, self.state_epoch(plan.vm)).await?;
+        }
+        for (image, hosts) in &plan.bases {
+            if hosts.contains(&self.place.host) {
+                continue;
+            }
+            let (bases, image) = (self.own.bases.clone(), *image);
+            blocking(move || match bases.remove(image) {
+                // Another clone of the image is migrating to or from this host.
+                Err(StorageError::Busy { .. }) => Ok(()),
+                removed => removed,
+            })
+            .await?;
+        }
+        if let Some(copies) = plan.stale_copies.get(&self.place.host) {
+            for (volume, pool) in copies {
+                self.remove_stale_device(*volume, *pool).await?;
+            }
+        }
+        Ok(())
+    }
 
-impl HostVolumes {
     /// The plan's files in local storage, under their stored IDs.
     fn stored_entries(&self, plan: &TransferPlan) -> Vec<files::Entry> {
         let mut plan = plan.clone();
@@ -321,164 +439,10 @@ impl HostVolumes {
         }
         for files in &plan.volumes {
             for stored in self.stored_names(files.volume) {
-                self.own.remove(stored).await?;
+                self.work_in(None, move |it| it.remove_now(stored)).await?;
             }
         }
         let (pool, files) = (self.own.clone(), plan.vm_files.clone());
         blocking(move || files.map_or(Ok(()), |files| pool.remove_vm_files(files.vm))).await
-    }
-}
-
-impl Transfers for HostVolumes {
-    async fn send_files(
-        &self,
-        plan: &TransferPlan,
-        to: &mut (impl AsyncWrite + Unpin + Send),
-    ) -> Result<u64, Fault> {
-        for files in &plan.volumes {
-            self.check_source(None, self.stored(files.volume)).await?;
-            self.check_layout(files.volume, Purpose::Move).await?;
-        }
-        let mut plan = plan.clone();
-        if let Some(files) = &mut plan.vm_files {
-            let store = Store::Own(Box::new(self.own.clone()));
-            let unknown = self.unknown_snapshots(&store, files).await?;
-            wire::send_unknown(&unknown.numbers, to).await?;
-            files.snapshots.extend(unknown.numbers);
-        }
-        let mut bytes = wire::send(self.stored_entries(&plan), to).await?;
-        if let Some(files) = &mut plan.state_volume {
-            let store = self.home(plan.vm, Need::Existing).await?;
-            let exists = matches!(store, Store::Shared(_));
-            let unknown = self.unknown_snapshots(&store, files).await?;
-            // 0 without a state volume; otherwise 1 plus the unknown snapshots with saved memory.
-            to.write_u8(if exists {
-                unknown.with_memory.saturating_add(1)
-            } else {
-                0
-            })
-            .await
-            .map_err(DriverError::from)?;
-            if exists {
-                wire::send_unknown(&unknown.numbers, to).await?;
-                files.snapshots.extend(unknown.numbers);
-                bytes += wire::send(store.work(Ok).await?.vm_entries(files), to).await?;
-            }
-        }
-        for device in &plan.devices {
-            bytes += self.send_device(*device, to).await?;
-        }
-        Ok(bytes)
-    }
-
-    async fn receive_files(
-        &self,
-        plan: &TransferPlan,
-        from: &mut (impl AsyncRead + Unpin + Send),
-    ) -> Result<(), Fault> {
-        self.remove_private(plan).await?;
-        for files in &plan.volumes {
-            self.prepare_label(files.volume).await?;
-        }
-        let (mut plan, unknown) = (plan.clone(), wire::receive_start(from).await?);
-        if let Some(files) = &mut plan.vm_files {
-            files.snapshots.extend(unknown);
-        }
-        wire::receive(&self.own, self.stored_entries(&plan), from).await?;
-        if let Some(files) = &mut plan.state_volume
-            && let Some(extra) = from
-                .read_u8()
-                .await
-                .map_err(DriverError::from)?
-                .checked_sub(1)
-        {
-            let (vm, home) = (plan.vm, self.places.of_vm(plan.vm));
-            let store = self
-                .vm_store_with_room(home, vm, Need::Incoming, extra)
-                .await?;
-            let pool = store
-                .work(move |pool| pool.remove_vm_files(vm).map(|()| pool))
-                .await?;
-            files.snapshots.extend(wire::receive_start(from).await?);
-            wire::receive(&pool, pool.vm_entries(files), from).await?;
-        }
-        for device in &plan.devices {
-            self.receive_device(*device, from).await?;
-        }
-        Ok(())
-    }
-
-    async fn open_incoming(
-        &self,
-        volume: VolumeId,
-        files: &[u32],
-        linked: Option<ImageId>,
-        read_only: bool,
-    ) -> Result<(File, Vec<File>), Fault> {
-        let incoming = self.places.query(|state| state.incoming_pool(volume));
-        let pool = self.pool(incoming.or_else(|| self.places.of_volume(volume)))?;
-        let (stored, chain) = (self.stored(volume), files.to_vec());
-        let opened = pool.call(stored, Wait::Briefly, move |driver| match driver.chains() {
-            Some(chains) => chains.attach_incoming(stored, &chain, read_only),
-            None if read_only => Ok((driver.attach(stored, Access::ReadOnly)?, Vec::new())),
-            None => Ok((driver.attach(stored, Access::Migrating)?, Vec::new())),
-        });
-        let (head, mut backing) = opened.await?;
-        if let Some(image) = linked {
-            backing.push(self.open_base_of(volume, image).await?);
-        } else if self.has_device_layers(volume) {
-            backing.push(crate::attachment::empty_base().map_err(DriverError::from)?);
-        }
-        Ok((head, backing))
-    }
-
-    async fn attach_incoming(
-        &self,
-        disk: DiskLayers<'_>,
-        read_only: bool,
-    ) -> Result<Attachment, Fault> {
-        let placement = self.placement(disk.volume);
-        let key = self.key(KeyOwner::Volume(disk.volume))?;
-        let opened = self.open_incoming(disk.volume, disk.chain, disk.linked, read_only);
-        let (head, backing) = opened.await?;
-        self.confirm(placement).await?;
-        Ok(Attachment { head, backing, key })
-    }
-
-    async fn firmware_incoming(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        self.in_incoming_home(vm, move |home, open| {
-            home.incoming_firmware(secure_boot, open)
-        })
-        .await
-    }
-
-    async fn tpm_incoming(&self, vm: VmId) -> Result<TpmState, Fault> {
-        self.in_incoming_home(vm, |home, open| home.incoming_tpm(open))
-            .await
-    }
-
-    async fn remove_files(&self, plan: &TransferPlan) -> Result<(), Fault> {
-        self.remove_private(plan).await?;
-        if let Some(pool) = self.state_volume_pool(self.places.of_vm(plan.vm))? {
-            remove_state_volumes(&pool, plan.vm, self.state_epoch(plan.vm)).await?;
-        }
-        for (image, hosts) in &plan.bases {
-            if hosts.contains(&self.place.host) {
-                continue;
-            }
-            let (bases, image) = (self.own.bases.clone(), *image);
-            blocking(move || match bases.remove(image) {
-                // Another clone of the image is migrating to or from this host.
-                Err(StorageError::Busy { .. }) => Ok(()),
-                removed => removed,
-            })
-            .await?;
-        }
-        if let Some(copies) = plan.stale_copies.get(&self.place.host) {
-            for (volume, pool) in copies {
-                self.remove_stale_device(*volume, *pool).await?;
-            }
-        }
-        Ok(())
     }
 }

@@ -1,44 +1,102 @@
-//! Implements [`Volumes`]: routes each call to the pool of the volume, or to the VM's folder.
+//! Lists, grows and opens volumes, each through the driver of its pool.
 
 use std::fs::File;
 use std::path::PathBuf;
 
-use api::ids::{ImageId, VmId, VolumeId};
-use futures_util::future::join_all;
+use api::ids::{ImageId, PoolId, VolumeId};
+use api::volumes::VolumePhase;
 use hostd_state::Fault;
 use hostd_state::records::encryption::KeyOwner;
-use hostd_state::transitions::volumes::refresh::CopyKey;
+use hostd_state::records::volumes::VolumeRecord;
 use vmm::crypt::Key;
 
+use super::block_pool::BlockPool;
 use super::layout::Purpose;
-use super::pool::Wait;
-use super::{HostVolumes, Store, on};
+use super::pool::{Pool, Wait};
+use super::{HostVolumes, survey};
 use crate::allocation::AllocationScan;
-use crate::driver::Access;
-use crate::file::shared::SharedPool;
-use crate::point_in_time::FirmwareState;
-use crate::vm_state::checkpoints::CheckpointStore;
-use crate::vm_state::{Need, remove_state_volumes};
-use crate::{
-    Attachment, CopyPlan, DiskLayers, FirmwareFiles, Overlay, Progress, Stored, TpmState,
-    VolumePlan, Volumes,
-};
+use crate::attachment::empty_base;
+use crate::driver::{Access, DriverError, Object};
+use crate::{Attachment, DiskLayers, Overlay, Stored, locked};
 
-impl Volumes for HostVolumes {
-    async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
+impl HostVolumes {
+    /// The complete volumes in local storage.
+    pub async fn list(&self) -> Result<Vec<Stored<VolumeId>>, Fault> {
         let alternates = self.alternates();
-        self.current_volumes(self.own.list().await?, &alternates)
+        let found = self.work_in(None, |it| it.find_volumes(&|_| true)).await?;
+        self.current_volumes(found, &alternates)
     }
 
-    async fn create(&self, plan: VolumePlan, progress: Progress) -> Result<(), Fault> {
-        self.create_volume(plan, progress).await
+    /// The complete volumes in a pool. Only this host's unseen volumes are certain to have a size.
+    pub async fn list_pool(&self, pool: PoolId) -> Result<Vec<Stored<VolumeId>>, Fault> {
+        let alternates = self.alternates();
+        let found = match self.pool(Some(pool))? {
+            Pool::Devices(devices) => self.list_block(pool, &devices).await,
+            Pool::Folder(store) => {
+                let unseen = self.places.query(|state| {
+                    let here = state.volumes().filter(|it| it.host == self.place.host);
+                    let unseen = here.filter(|it| it.is_unseen());
+                    Some(Vec::from_iter(unseen.map(|it| state.stored_id(it.id))))
+                });
+                let needs_size = move |id| unseen.as_ref().is_none_or(|it| it.contains(&id));
+                survey::scan(store, move |files| files.find_volumes(&needs_size)).await
+            }
+        };
+        self.current_volumes(found?, &alternates)
     }
 
-    async fn copy(&self, plan: CopyPlan, progress: Progress) -> Result<(), Fault> {
-        self.create_copy(plan, progress).await
+    /// Lists this host's volumes in a block pool, by their stored IDs. The last listing serves
+    /// while it has all of them, and none awaits a check.
+    async fn list_block(
+        &self,
+        id: PoolId,
+        pool: &BlockPool,
+    ) -> Result<Vec<Stored<VolumeId>>, Fault> {
+        pool.check_health()?;
+        let expected = self
+            .places
+            .query(|state| {
+                let here = state
+                    .volumes()
+                    .filter(|it| it.pool == Some(id) && it.host == self.place.host);
+                Some(
+                    here.map(|it| (state.stored_id(it.id), it.phase, it.size))
+                        .collect::<Vec<_>>(),
+                )
+            })
+            .unwrap_or_default();
+        let awaits_check = self.places.query(|state| {
+            let mut here = state.volumes().filter(|it| it.host == self.place.host);
+            Some(here.any(|it| it.pool == Some(id) && it.is_unseen()))
+        });
+        let mut objects = locked(&pool.listing).clone();
+        if awaits_check == Some(true)
+            || expected
+                .iter()
+                .any(|it| it.1 == VolumePhase::Ready && !objects.contains(&Object::Volume(it.0)))
+        {
+            objects = pool.list().await?;
+        }
+        let found = expected
+            .into_iter()
+            .filter(|it| objects.contains(&Object::Volume(it.0)));
+        Ok(found
+            .map(|(id, _, size)| Stored {
+                id,
+                size_bytes: size.bytes().unwrap_or(u64::MAX),
+            })
+            .collect())
     }
 
-    async fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
+    /// Whether a pool has a complete volume with this stored ID. An iSCSI pool cannot tell.
+    pub async fn has_copy(&self, pool: Option<PoolId>, stored: VolumeId) -> Result<bool, Fault> {
+        let listed = self.pool(pool)?.call(stored, Wait::Briefly, |it| it.list());
+        Ok(self.keeps_labels(pool) && listed.await?.contains(&Object::Volume(stored)))
+    }
+
+    /// Durably grows a volume, which may be open, to at least this size. The new range reads as
+    /// zeroes. A linked clone gets its size from its VM's process.
+    pub async fn grow(&self, volume: VolumeId, size_bytes: u64) -> Result<(), Fault> {
         let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call(volume, Wait::Moderately, move |it| {
@@ -47,11 +105,41 @@ impl Volumes for HostVolumes {
         .await
     }
 
-    async fn remove(&self, volume: VolumeId) -> Result<(), Fault> {
-        self.remove_copies(volume).await
+    /// Opens and locks all layers of a disk, in any kind of pool.
+    pub async fn attach_disk(
+        &self,
+        disk: DiskLayers<'_>,
+        read_only: bool,
+    ) -> Result<Attachment, Fault> {
+        let placement = self.placement(disk.volume);
+        self.check_layout(disk.volume, Purpose::Use).await?;
+        let volume = disk.volume;
+        // The key comes first, because opening a volume may fence other hosts.
+        let key = self.key(KeyOwner::Volume(volume))?;
+        let layer = |number: u32, read_only: bool| async move {
+            let overlay = Overlay { volume, number };
+            match number {
+                0 => self.open(volume, read_only).await,
+                _ => self.open_overlay(overlay, read_only).await,
+            }
+        };
+        let (head, below) = disk.chain.split_first().unwrap_or((&0, &[]));
+        let (head, mut backing) = (layer(*head, read_only).await?, Vec::new());
+        for number in below {
+            backing.push(layer(*number, true).await?);
+        }
+        if let Some(image) = disk.linked {
+            backing.push(self.open_base_of(volume, image).await?);
+        } else if self.has_device_layers(volume) {
+            backing.push(empty_base().map_err(DriverError::from)?);
+        }
+        self.confirm(placement).await?;
+        Ok(Attachment { head, backing, key })
     }
 
-    async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {
+    /// Opens a volume's first layer, and locks it for one writer or many readers. The lock lasts
+    /// until every copy of the descriptor is closed.
+    pub async fn open(&self, volume: VolumeId, read_only: bool) -> Result<File, Fault> {
         let volume = self.stored(volume);
         let access = if read_only {
             Access::ReadOnly
@@ -63,48 +151,8 @@ impl Volumes for HostVolumes {
             .await
     }
 
-    fn key(&self, owner: KeyOwner) -> Result<Option<Key>, Fault> {
-        self.label(owner)?
-            .map(|it| self.keyring.open(&it))
-            .transpose()
-    }
-
-    async fn attach_disk(
-        &self,
-        disk: DiskLayers<'_>,
-        read_only: bool,
-    ) -> Result<Attachment, Fault> {
-        let placement = self.placement(disk.volume);
-        self.check_layout(disk.volume, Purpose::Use).await?;
-        let attachment = crate::attachment::open(self, disk, read_only).await?;
-        self.confirm(placement).await?;
-        Ok(attachment)
-    }
-
-    fn has_device_layers(&self, volume: VolumeId) -> bool {
-        self.layered_pool(self.places.of_volume(volume)).is_some()
-    }
-
-    async fn prepare_merge(&self, overlay: Overlay, into: u32) -> Result<(), Fault> {
-        let overlay = self.stored_overlay(overlay);
-        self.with_layers(overlay.volume, move |it| it.prepare_merge(overlay, into))
-            .await
-    }
-
-    fn allocation_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
-        self.scan_of(volume, |it| it.pool.filter(|_| it.moving.is_none()))
-    }
-
-    async fn folder(&self, volume: VolumeId) -> Result<PathBuf, Fault> {
-        self.mounts.check_folder_support()?;
-        on!(self.store(self.places.of_volume(volume)), ask, files => files.folder(volume))
-    }
-
-    async fn open_base(&self, image: ImageId) -> Result<File, Fault> {
-        self.own.open_base(image).await
-    }
-
-    async fn open_base_of(&self, volume: VolumeId, image: ImageId) -> Result<File, Fault> {
+    /// Opens and locks the base image of a linked clone.
+    pub async fn open_base_of(&self, volume: VolumeId, image: ImageId) -> Result<File, Fault> {
         let volume = self.stored(volume);
         let pool = self.pool_of(volume)?;
         pool.call_chains(volume, Wait::Briefly, move |it| {
@@ -113,133 +161,53 @@ impl Volumes for HostVolumes {
         .await
     }
 
-    async fn remove_base(&self, image: ImageId) -> Result<(), Fault> {
-        self.own.remove_base(image).await
+    /// Durably removes a base image from local storage, after its last linked clone. Idempotent.
+    pub async fn remove_base(&self, image: ImageId) -> Result<(), Fault> {
+        self.work_in(None, move |it| it.bases.remove(image)).await
     }
 
-    async fn firmware(&self, vm: VmId, secure_boot: bool) -> Result<FirmwareFiles, Fault> {
-        self.in_home(vm, Need::Current, move |home| {
-            home.open_firmware(secure_boot)
-        })
-        .await
+    /// Mounts a folder volume for any number of VMs. It stays mounted until it is removed.
+    pub async fn folder(&self, volume: VolumeId) -> Result<PathBuf, Fault> {
+        self.mounts.check_folder_support()?;
+        let store = self.store(self.places.of_volume(volume))?;
+        store.ask(move |it| Ok(it.mount_folder(volume)?)).await
     }
 
-    async fn copy_firmware(&self, of: VmId, snapshot: Option<u32>, to: VmId) -> Result<(), Fault> {
-        self.clone_variables(of, snapshot, to).await
+    /// The data key of an object. Only `Ok(None)` means that it is not encrypted. Does not block.
+    pub fn key(&self, owner: KeyOwner) -> Result<Option<Key>, Fault> {
+        self.label(owner)?
+            .map(|it| self.keyring.open(&it))
+            .transpose()
     }
 
-    async fn refresh_vm_key(
+    /// Prepares a scan of a volume, if it is in a block pool and is not being moved.
+    pub fn allocation_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
+        self.scan_of(volume, |it| it.pool.filter(|_| it.moving.is_none()))
+    }
+
+    /// Prepares a scan of a block volume that is being moved or migrated.
+    pub fn source_scan(&self, volume: VolumeId) -> Option<AllocationScan> {
+        self.scan_of(volume, |it| it.pool)
+    }
+
+    /// Prepares a scan of the volume in the block pool that `pool` selects from its record.
+    pub(super) fn scan_of(
         &self,
-        vm: VmId,
-    ) -> Result<Option<hostd_state::records::encryption::KeyLabel>, Fault> {
-        self.in_home(vm, Need::Existing, |home| home.refresh_label())
-            .await
-    }
-
-    async fn write_firmware(
-        &self,
-        vm: VmId,
-        secure_boot: bool,
-        state: FirmwareState,
-    ) -> Result<(), Fault> {
-        let need = match state == FirmwareState::default() {
-            true => Need::Existing,
-            false => Need::Current,
-        };
-        let store = self.home(vm, need).await?;
-        let write = self.with_vm_key(vm, move |home| home.write_firmware(secure_boot, state))?;
-        store.work(move |files| Ok(write(files))).await?
-    }
-
-    fn checkpoints(&self) -> Option<CheckpointStore> {
-        Some(self.checkpoints.clone())
-    }
-
-    async fn presence_map(&self, vm: VmId, volume: VolumeId) -> Result<Option<File>, Fault> {
-        self.open_presence_map(vm, volume.into()).await
-    }
-
-    async fn presence_map_of(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
-        self.open_presence_map(vm, copy).await
-    }
-
-    async fn remove_firmware(&self, vm: VmId) -> Result<(), Fault> {
-        if let Some(pool) = self.state_volume_pool(self.places.of_vm(vm))? {
-            return remove_state_volumes(&pool, vm, u64::MAX).await;
-        }
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_firmware(vm))
-    }
-
-    async fn tpm(&self, vm: VmId) -> Result<TpmState, Fault> {
-        let pool = self.places.of_vm(vm);
-        // Older releases would take an interrupted fence for a new TPM.
-        let is_fenced = self.places.query(|state| {
-            let is_nfs = matches!(state.pool(pool?)?.kind, api::pools::PoolKind::Nfs { .. });
-            Some(is_nfs && state.has(hostd_state::Feature::PoolChecks))
-        });
-        self.in_home(vm, Need::Current, move |home| {
-            let state = home.open_tpm()?;
-            if is_fenced == Some(true) {
-                state.fence()?;
-            }
-            Ok(state)
+        volume: VolumeId,
+        pool: impl Fn(&VolumeRecord) -> Option<PoolId>,
+    ) -> Option<AllocationScan> {
+        let places = self.places.clone();
+        let volume = places.volume_of(volume);
+        let (pool, stored, revision) = places.query(|state| {
+            let record = state.volume(volume)?;
+            Some((pool(record)?, state.stored_id(volume), record.revision))
+        })?;
+        Some(AllocationScan {
+            driver: self.block(Some(pool)).ok()??.driver.clone(),
+            volume: stored,
+            is_unchanged: Box::new(move || {
+                places.query(|state| Some(state.volume(volume)?.revision)) == Some(revision)
+            }),
         })
-        .await
-    }
-
-    async fn remove_tpm(&self, vm: VmId) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_tpm(vm))
-    }
-
-    async fn create_state(&self, vm: VmId, generation: u64) -> Result<File, Fault> {
-        self.in_home(vm, Need::Current, move |home| {
-            home.key_for_writing()?;
-            Ok(home.files.suspended.create(vm, generation)?)
-        })
-        .await
-    }
-
-    async fn open_state(&self, vm: VmId, generation: u64) -> Result<Option<File>, Fault> {
-        self.in_home(vm, Need::Existing, move |home| {
-            home.key()?;
-            Ok(home.files.suspended.open(vm, generation)?)
-        })
-        .await
-    }
-
-    async fn states(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let mut states = self.own.states().await?;
-        let pools: Vec<_> = self.shared().values().cloned().collect();
-        for pool in pools.into_iter().chain(self.mounted_states()) {
-            // One that can not be asked now keeps them until it can: they are only looked at to be cleared away.
-            let found = pool.ask(|files| async move { files.states().await }).await;
-            let found = found.unwrap_or_default().into_iter();
-            // Those of others are theirs.
-            states.extend(found.filter(|(vm, _)| self.places.is_here(*vm)));
-        }
-        Ok(states)
-    }
-
-    async fn remove_state(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        on!(self.home(vm, Need::Existing).await, ask, files => files.remove_state(vm, generation))
-    }
-
-    async fn claim(&self, vm: VmId, generation: u64) -> Result<(), Fault> {
-        on!(self.claim_store(vm), ask, files => files.claim(vm, generation))
-    }
-
-    async fn claims(&self) -> Result<Vec<(VmId, u64)>, Fault> {
-        let pools: Vec<_> = self.shared().values().cloned().collect();
-        let claims = |pool: &SharedPool| {
-            let pool = pool.clone();
-            async move { pool.ask(|files| async move { files.claims().await }).await }
-        };
-        // Side by side, and one that can not be asked now is asked the next time.
-        let found = join_all(pools.iter().map(claims)).await;
-        Ok(found.into_iter().flatten().flatten().collect())
-    }
-
-    async fn remove_claims(&self, vm: VmId) -> Result<(), Fault> {
-        on!(self.claim_store(vm), ask, files => files.remove_claims(vm))
     }
 }

@@ -163,20 +163,6 @@ impl Firmware {
         Ok(())
     }
 
-    /// Gives a VM the variables that another one has, or had when they were kept under a number, durably. If it has some they stay.
-    ///
-    /// # Errors
-    /// What the file system said.
-    pub fn copy(&self, of: VmId, kept: Option<u32>, to: VmId) -> Result<(), StorageError> {
-        for secure_boot in [false, true] {
-            let own = self.path(to, secure_boot);
-            if !own.exists() {
-                replace(&own, &self.path_at(of, kept, secure_boot))?;
-            }
-        }
-        Ok(())
-    }
-
     /// Removes a VM's variables and key label, durably. Absent is fine.
     ///
     /// # Errors
@@ -283,25 +269,6 @@ mod tests {
         }
         let left = fs::read_dir(&firmware.folder).unwrap();
         assert_eq!(left.count(), 1, "but for the TPM's folder nothing is left");
-    }
-
-    #[test]
-    fn a_vm_gets_the_variables_of_another_one_once() {
-        let data = tempfile::tempdir().unwrap();
-        let firmware = firmware(data.path());
-        let (web, db, cache) = (VmId::mint(), VmId::mint(), VmId::mint());
-        fs::write(firmware.path(web, false), "then").unwrap();
-        firmware.keep(web, 1).unwrap();
-        fs::write(firmware.path(web, false), "now").unwrap();
-        fs::write(firmware.path(web, true), "keys").unwrap();
-        firmware.copy(web, Some(1), db).unwrap();
-        assert_eq!(fs::read(firmware.path(db, false)).unwrap(), b"then");
-        assert!(!firmware.path(db, true).exists(), "there were none then");
-        firmware.copy(web, None, cache).unwrap();
-        fs::write(firmware.path(cache, false), "mine").unwrap();
-        firmware.copy(web, None, cache).unwrap();
-        assert_eq!(fs::read(firmware.path(cache, false)).unwrap(), b"mine");
-        assert_eq!(fs::read(firmware.path(cache, true)).unwrap(), b"keys");
     }
 
     #[test]

@@ -180,7 +180,7 @@ impl HostVolumes {
         });
         let size = size.unwrap_or(1 << 30);
         let (shared, data) = (pool.clone(), self.place.data.clone());
-        pool.ask(object, move |driver| {
+        pool.call(object, move |driver| {
             let folder = match driver.mount_state(object, size) {
                 // Saving memory then fails for lack of space, and what it leaves can be removed.
                 Err(DriverError::Full(cause)) if is_thick && size > THICK_STATE_BYTES_MIN => {
@@ -210,8 +210,9 @@ impl HostVolumes {
             .collect()
     }
 
-    /// Gives a cloned VM the UEFI variables of its source, under its own key.
-    pub(crate) async fn clone_variables(
+    /// Durably gives a cloned VM the UEFI variables of its source, or of the source's snapshot,
+    /// under its own key. Variables that it already has stay.
+    pub async fn copy_firmware(
         &self,
         of: VmId,
         snapshot: Option<u32>,
@@ -243,7 +244,7 @@ pub(crate) async fn remove_state_volumes(
         .filter(|epoch| *epoch < end)
     {
         let object = Object::VmState(vm, epoch);
-        pool.ask(object, move |driver| driver.delete(object))
+        pool.call(object, move |driver| driver.delete(object))
             .await?;
         locked(&pool.mounted).remove(&object);
     }

@@ -56,19 +56,6 @@ impl HostVolumes {
     pub async fn create_presence_map(
         &self,
         vm: VmId,
-        volume: VolumeId,
-        format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
-    ) -> Result<(), Fault> {
-        self.create_presence_map_of(vm, volume.into(), format).await
-    }
-
-    /// Like [`Self::create_presence_map`], for a copy that may be a refresh.
-    ///
-    /// # Errors
-    /// The VM's home pool is unavailable or full.
-    pub async fn create_presence_map_of(
-        &self,
-        vm: VmId,
         copy: CopyKey,
         format: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<(), Fault> {
@@ -96,11 +83,8 @@ impl HostVolumes {
         self.home(vm, Need::Current).await?.work(create).await
     }
 
-    pub(crate) async fn open_presence_map(
-        &self,
-        vm: VmId,
-        copy: CopyKey,
-    ) -> Result<Option<File>, Fault> {
+    /// Opens and locks the presence map of a copy. `None` if there is no map.
+    pub async fn presence_map(&self, vm: VmId, copy: CopyKey) -> Result<Option<File>, Fault> {
         let open = move |files: FileVolumes| match open_locked(&path(&files, vm, copy), false) {
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 Ok(None)
@@ -158,28 +142,12 @@ impl HostVolumes {
     ///
     /// # Errors
     /// The VM's home pool is unavailable or full.
-    pub async fn mark_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<(), Fault> {
-        self.mark_verified(vm, volume.into()).await
-    }
-
-    /// Like [`Self::mark_copy_verified`], for a copy that may be a refresh.
-    ///
-    /// # Errors
-    /// The VM's home pool is unavailable or full.
     pub async fn mark_verified(&self, vm: VmId, copy: CopyKey) -> Result<(), Fault> {
         let name = verified_name(vm, copy);
         self.create_copy_file(vm, name, |_: &File| Ok(())).await
     }
 
-    /// Whether [`Self::mark_copy_verified`] has succeeded.
-    ///
-    /// # Errors
-    /// The VM's home pool is unavailable.
-    pub async fn is_copy_verified(&self, vm: VmId, volume: VolumeId) -> Result<bool, Fault> {
-        self.is_verified(vm, volume.into()).await
-    }
-
-    /// Like [`Self::is_copy_verified`], for a copy that may be a refresh.
+    /// Whether [`Self::mark_verified`] has succeeded.
     ///
     /// # Errors
     /// The VM's home pool is unavailable.

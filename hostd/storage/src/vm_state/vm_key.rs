@@ -99,7 +99,7 @@ impl VmHome {
         Ok(key)
     }
 
-    /// See [`crate::Volumes::refresh_vm_key`].
+    /// See [`HostVolumes::refresh_vm_key`].
     pub(crate) fn refresh_label(&self) -> Result<Option<KeyLabel>, Fault> {
         match self.stored_label()? {
             StoredLabel::Outdated if self.may_rewrap => self.write_label().map(|()| None),

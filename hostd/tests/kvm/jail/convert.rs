@@ -56,7 +56,7 @@ async fn an_image_is_read_inside_the_walls_and_a_torn_volume_does_not_stay() {
     });
     let open = || {
         let pool = FileVolumes::open_pool(&data).unwrap();
-        pool.with_converter(converter.clone())
+        pool.with_converter(converter.clone()).standalone()
     };
     let pool = open();
     let image = ImageId::mint();

@@ -25,7 +25,9 @@ async fn a_folder_is_served_behind_walls_to_several_vms_and_kept() {
     if !config.virtiofsd.exists() || !Path::new("/dev/loop-control").exists() {
         return eprintln!("SKIP: no virtiofsd (`make rootfs` fetches it), or no loop devices");
     }
-    let pool = FileVolumes::open_pool(&folder.path().join("data")).unwrap();
+    let pool = FileVolumes::open_pool(&folder.path().join("data"))
+        .unwrap()
+        .standalone();
     let volume = VolumeId::mint();
     let wanted = VolumePlan {
         kind: VolumeKind::Folder,

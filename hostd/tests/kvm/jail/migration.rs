@@ -74,7 +74,9 @@ async fn a_vm_with_a_shared_disk_and_tpm_migrates_across_an_abort_and_daemon_res
     // Both processes would otherwise be in one cgroup.
     let mut there = launch_config(&folder.path().join("there")).unwrap();
     there.cgroup_root = None;
-    let pool = FileVolumes::open_pool(&folder.path().join("data")).unwrap();
+    let pool = FileVolumes::open_pool(&folder.path().join("data"))
+        .unwrap()
+        .standalone();
     let volume = VolumeId::mint();
     pool.create(
         VolumePlan::empty(volume, 1 << 20),

@@ -27,7 +27,9 @@ async fn a_vms_tpm_is_walled_in_beside_it_and_lives_as_long() {
     let Some(config) = launch_config(folder.path()).filter(swtpm) else {
         return;
     };
-    let pool = FileVolumes::open_pool(&folder.path().join("data")).unwrap();
+    let pool = FileVolumes::open_pool(&folder.path().join("data"))
+        .unwrap()
+        .standalone();
     fs::write(folder.path().join("kernel"), kernel()).unwrap();
     let supervisors = Supervisors::start(config.clone()).unwrap();
     let plan = VmPlan {

@@ -201,7 +201,7 @@ async fn the_agent_tools_cd_becomes_one_image_per_host() {
     let image = admin.guest_tools_create("other").await.unwrap();
     assert_eq!(
         (image.phase, Some(image.host)),
-        (ImagePhase::Ready, other.context.host)
+        (ImagePhase::Ready, other.context.host().ok())
     );
     assert_ne!(here.id, image.id);
     assert_eq!(

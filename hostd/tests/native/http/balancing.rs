@@ -17,8 +17,8 @@ use super::lab::Lab;
 
 /// Lets other hosts reach the balancer of this host.
 fn balancer(lab: &Lab) -> Arc<Balancer> {
-    let host = lab.context.host.unwrap();
-    let balancer = lab.context.services.balancer.clone().unwrap();
+    let host = lab.context.host().unwrap();
+    let balancer = lab.context.services().unwrap().balancer.clone();
     let mut routers = lab.routers.lock().unwrap();
     let api = routers.remove(&host).unwrap();
     routers.insert(host, balancer.service().fallback_service(api));
@@ -126,7 +126,7 @@ async fn the_leader_measures_all_hosts_recommends_and_migrates() {
     assert_eq!(plan.recommendations.len(), 1, "{plan:?}");
     let next = &plan.recommendations[0];
     assert!(next.reason.contains("5.0 CPUs and 66 MiB"), "{next:?}");
-    assert_eq!(Some(next.to), leader.context.host);
+    assert_eq!(next.to, leader.context.host().unwrap());
     assert_eq!(migrations().await, []);
 
     let mode = BalancingMode::Automatic;

@@ -54,7 +54,7 @@ async fn the_console_unlocks_when_nothing_can_be_committed() {
     }
     let lab = Lab::new().await;
     lab.admin().await;
-    lab.context.cluster.clone().unwrap().shutdown().await;
+    lab.context.cluster().unwrap().clone().shutdown().await;
     assert_eq!(unlock(&lab.console(), "admin", PASSWORD).await, Ok(()));
 }
 

@@ -253,7 +253,7 @@ async fn an_image_comes_to_the_host_of_the_vm_that_needs_it() {
     let mut spec = vm_spec();
     spec.host = Some("beta".parse().unwrap());
     let vm = admin.vm_create(&spec).await.unwrap();
-    assert_eq!(Some(vm.host), there.context.host);
+    assert_eq!(vm.host, there.context.host().unwrap());
     let copied = async {
         while admin.image_get("kernel").await.unwrap().copies != [vm.host] {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -268,7 +268,7 @@ async fn an_image_comes_to_the_host_of_the_vm_that_needs_it() {
         .routers
         .lock()
         .unwrap()
-        .remove(&here.context.host.unwrap());
+        .remove(&here.context.host().unwrap());
     let mut raw = Raw::with_token(&there, there.secret("admin").await);
     let content = raw.send("GET", "/api/v1/images/kernel/content", None).await;
     assert_eq!(content.body, b"vmlinuz".as_slice());
@@ -276,7 +276,7 @@ async fn an_image_comes_to_the_host_of_the_vm_that_needs_it() {
     here.routers
         .lock()
         .unwrap()
-        .insert(here.context.host.unwrap(), uploaded);
+        .insert(here.context.host().unwrap(), uploaded);
 
     let killed = admin.vm_kill("web").await.unwrap();
     admin.task_wait(killed.task, WITHIN).await.unwrap();

@@ -45,7 +45,7 @@ pub fn asks(name: &str, token: Option<&Secret>) -> JoinRequest {
 
 /// The lab's host is reached by others from now on.
 async fn reachable(lab: &Lab) -> HostId {
-    let host = lab.context.host.unwrap();
+    let host = lab.context.host().unwrap();
     let command = Command::HostReachable {
         host,
         peer: Peer {
@@ -53,7 +53,7 @@ async fn reachable(lab: &Lab) -> HostId {
             key: "ab".repeat(32),
         },
     };
-    let cluster = lab.context.cluster.as_ref().unwrap();
+    let cluster = lab.context.cluster().unwrap();
     cluster
         .propose(Meta::host(Millis::now()), command)
         .await
@@ -122,7 +122,7 @@ async fn a_machine_with_a_token_is_a_member_at_once_and_is_told_what_it_has_to_k
 async fn a_machine_that_could_not_follow_the_cluster_is_told_so() {
     let lab = Lab::new().await;
     reachable(&lab).await;
-    let cluster = lab.context.cluster.as_ref().unwrap();
+    let cluster = lab.context.cluster().unwrap();
     let raise = Command::LevelRaise { level: LEVEL };
     let raised = cluster.propose(Meta::host(Millis::now()), raise).await;
     raised.unwrap();
@@ -280,7 +280,7 @@ async fn machine() -> Lab {
 
 /// Waits until the machine's status is as wanted.
 async fn status(lab: &Lab, what: impl Fn(&JoinStatus) -> bool) -> JoinStatus {
-    let joining = lab.context.joining.as_ref().unwrap();
+    let joining = &lab.context.services().unwrap().joining;
     let looking = async {
         loop {
             let status = joining.status();
@@ -302,7 +302,7 @@ fn starts_anew_as_a_member_of(cluster: &Lab, machine: &Lab) {
     assert_eq!(tls.fingerprint(), cluster.tls.fingerprint());
     let members = std::fs::read_to_string(folder.join("peer/members.json")).unwrap();
     let members: Vec<serde_json::Value> = serde_json::from_str(&members).unwrap();
-    let both = [cluster, machine].map(|lab| lab.context.host.unwrap().to_string());
+    let both = [cluster, machine].map(|lab| lab.context.host().unwrap().to_string());
     let told: Vec<_> = members
         .iter()
         .map(|member| member["host"].as_str().unwrap())
@@ -330,7 +330,13 @@ async fn a_machine_asks_until_it_is_approved_and_starts_anew_as_a_member() {
     let shown = admin.host_get("beta").await.unwrap();
     let code = waits.code.unwrap();
     assert_eq!((shown.phase, shown.code), (HostPhase::Pending, None));
-    let told = machine.context.joining.as_ref().unwrap().status().condition;
+    let told = machine
+        .context
+        .services()
+        .unwrap()
+        .joining
+        .status()
+        .condition;
     assert!(told.unwrap().cause.contains(&code), "the console shows it");
     assert!(!machine.restart.is_cancelled());
     admin.host_approve("beta", &approval(&code)).await.unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,23 +20,24 @@ use axum::body::Body;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use hostd::auth::{Auth, AuthConfig, From, HashCost};
-use hostd::balancing::Balancer;
+use hostd::auth::{Auth, AuthConfig, HashCost, Origin};
 use hostd::cluster::{Cluster, ClusterConfig, Founding};
-use hostd::fake::{FakeLauncher, FakeLinks, FakeVolumes, OpenConverter};
+use hostd::daemon::{Backends, DaemonConfig, Node};
+use hostd::fake::{FakeLauncher, FakeLinks, FakeMounts, OpenConverter, temporary_directory};
 use hostd::host::InstallerApi;
 use hostd::host::Roots;
 use hostd::host::SystemApi;
-use hostd::host::options::Options;
-use hostd::http::{Context, HostNames, Limits, ServerConfig, Services, TlsIdentity, serve};
+use hostd::host::performance::Performance;
+use hostd::http::{
+    Context, DaemonMode, HostNames, Limits, ServerConfig, Services, TlsIdentity, serve,
+};
 use hostd::joining::{Joiner, Joining, Neighbours, Pace};
 use hostd::metrics::Metrics;
+use hostd::outbound::download::Loopback;
 use hostd::peers::OtherHosts;
 use hostd::peers::Peers;
 use hostd::reconcile::{HostBackends, Reconcilers};
-use hostd::storage::images::FileImages;
-use hostd::vms::Dump;
-use hostd::vms::VmProcesses;
+use hostd::vms::{Dump, Launcher, VmProcesses};
 use hostd_state::apply::level::LEVEL;
 use hostd_state::records::hosts::Peer;
 use hostd_state::{Command, Meta, State};
@@ -72,7 +73,8 @@ pub struct Lab {
     pub system: Arc<FakeSystem>,
     /// Its hands, which outlive the daemon.
     pub launcher: FakeLauncher,
-    pub volumes: FakeVolumes,
+    /// The directory that stands in for the servers of shared pools.
+    pub exports: Arc<TempDir>,
     /// What joins the hosts of one cluster: take one out, and it is silent.
     pub routers: Routers,
     /// Cancelled when the daemon is to start anew.
@@ -91,7 +93,8 @@ pub struct Wish {
     pub level: u32,
     pub name: &'static str,
     pub launcher: FakeLauncher,
-    pub volumes: FakeVolumes,
+    /// The directory that stands in for the servers of shared pools.
+    pub exports: Arc<TempDir>,
 }
 
 impl Default for Wish {
@@ -104,7 +107,7 @@ impl Default for Wish {
             level: LEVEL,
             name: "lqx-test",
             launcher: FakeLauncher::default(),
-            volumes: FakeVolumes::default(),
+            exports: Arc::new(temporary_directory()),
         }
     }
 }
@@ -115,7 +118,7 @@ impl Lab {
     }
 
     pub async fn wish(wish: Wish) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = temporary_directory();
         let host = HostId::mint();
         let cluster = match wish.mode {
             Mode::Run => Some(cluster(&dir, host, wish.level).await),
@@ -129,11 +132,11 @@ impl Lab {
         self.restart.cancelled().await;
         let wish = Wish {
             launcher: self.launcher.clone(),
-            volumes: self.volumes.clone(),
+            exports: self.exports.clone(),
             ..Wish::default()
         };
-        let host = self.context.host.unwrap();
-        let dir = std::mem::replace(&mut self.dir, tempfile::tempdir().unwrap());
+        let host = self.context.host().unwrap();
+        let dir = std::mem::replace(&mut self.dir, temporary_directory());
         self.shutdown().await;
         assert!(hostd::joining::carry_out(dir.path()).unwrap());
         std::fs::remove_file(dir.path().join("api.sock")).unwrap();
@@ -141,7 +144,7 @@ impl Lab {
         Self::serve(wish, dir, host, Some(cluster), Routers::default()).await
     }
 
-    /// Another host of the same cluster. Both see one state; each has its own hands, and one server keeps their volumes.
+    /// Another host of the same cluster. Both see one state; each has its own hands, and one server keeps their shared pools.
     pub async fn beside(&self, name: &str) -> Self {
         let host = HostId::mint();
         let cluster = self.context.cluster().unwrap().clone();
@@ -164,10 +167,10 @@ impl Lab {
             cluster.propose(meta, command).await.unwrap();
         }
         register(&cluster, host, name).await;
-        let dir = tempfile::tempdir().unwrap();
+        let dir = temporary_directory();
         let routers = self.routers.clone();
         let wish = Wish {
-            volumes: self.volumes.clone(),
+            exports: self.exports.clone(),
             ..Wish::default()
         };
         Self::serve(wish, dir, host, Some(cluster), routers).await
@@ -185,86 +188,46 @@ impl Lab {
             addresses: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
         };
         let tls = TlsIdentity::open(&dir.path().join("tls"), &names).unwrap();
-        let images = FileImages::open_store(&dir.path().join("data")).unwrap();
-        let others = Arc::new(FakeOthers {
-            host,
-            routers: routers.clone(),
-        });
-        let images = images.with_converter(Arc::new(OpenConverter));
-        let images = images.with_others(others.clone());
-        let reconcilers = cluster.as_ref().map(|cluster| {
-            let hands = HostBackends::new(
-                wish.launcher.clone(),
-                wish.volumes.clone(),
-                images.clone(),
-                FakeLinks::default(),
-            );
-            Reconcilers::spawn(cluster, host, hands)
-        });
+        let (restart, system) = (CancellationToken::new(), Arc::new(FakeSystem::default()));
+        let metrics = Metrics::default();
+        let (mode, reconcilers) = match cluster {
+            None => (DaemonMode::Installer(Arc::new(FakeInstaller)), None),
+            Some(cluster) => {
+                let routers = routers.clone();
+                let node = Node {
+                    host,
+                    joining: start_joining(&wish, dir.path(), host, &cluster, &tls, &restart),
+                    tls: tls.clone(),
+                    cluster,
+                    others: Arc::new(FakeOthers { host, routers }),
+                    is_new_cluster: false,
+                    metrics: metrics.clone(),
+                    loops: Default::default(),
+                };
+                let services = open_services(&wish, dir.path(), &node, system.clone());
+                let backends = HostBackends::new(
+                    wish.launcher.clone(),
+                    services.volumes.clone(),
+                    services.images.clone(),
+                    FakeLinks::default(),
+                );
+                let reconcilers = Reconcilers::spawn(&node.cluster, host, backends);
+                (DaemonMode::Installed(Arc::new(services)), Some(reconcilers))
+            }
+        };
         let auth = Auth::open(AuthConfig {
             hash_cost: HashCost::CHEAPEST,
             setup_token: Some(dir.path().join("setup-token")),
             attempts_max: wish.attempts_max,
-            loopback_providers: hostd::outbound::download::Loopback::Allowed,
+            loopback_providers: Loopback::Allowed,
             ..AuthConfig::default()
         });
-        let restart = CancellationToken::new();
-        let joining = cluster.as_ref().map(|cluster| {
-            let joiner = Joiner {
-                folder: dir.path().to_owned(),
-                host,
-                name: wish.name.parse().unwrap(),
-                version: "0.0.0-test".to_owned(),
-                inventory: Inventory::default(),
-                fingerprint: tls.fingerprint().to_string(),
-                key: hex(&Sha256::digest(host.0)),
-                port: 7443,
-                address: Box::new(|| Some(IpAddr::V4(Ipv4Addr::LOCALHOST))),
-                neighbours: Neighbours::default(),
-                cluster: cluster.clone(),
-                restart: restart.clone(),
-                pace: Pace {
-                    waiting: Duration::from_millis(20),
-                    refused: Duration::from_millis(20),
-                },
-            };
-            let joining = Joining::open(joiner, None).unwrap();
-            let runs = joining.clone();
-            tokio::spawn(async move { runs.run().await });
-            joining
-        });
-        let roots = Roots {
-            sys: dir.path().join("sys"),
-            dev: dir.path().join("dev"),
-            proc: dir.path().join("proc"),
-        };
-        let balancer = |cluster| Balancer::new(cluster, host, others.clone(), roots);
-        let services = Services {
-            options: Some(Options::default()),
-            balancer: cluster.clone().map(balancer),
-            ..Services::default()
-        };
-        let system = Arc::new(FakeSystem::default());
         let context = Arc::new(Context {
-            mode: wish.mode,
+            mode,
             version: "0.0.0-test".to_owned(),
-            host: cluster.is_some().then_some(host),
-            cluster: cluster.clone(),
             auth: auth.unwrap(),
             system: system.clone(),
-            services,
-            installer: (wish.mode == Mode::Install)
-                .then(|| Arc::new(FakeInstaller) as Arc<dyn InstallerApi>),
-            vms: Arc::new(FakeVms {
-                agent: Default::default(),
-                host,
-                cluster,
-            }),
-            images: Arc::new(images),
-            others: Some(others),
-            joining,
-            tls: Some(tls.clone()),
-            metrics: Metrics::default(),
+            metrics,
         });
         let tls_listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = tls_listener.local_addr().unwrap();
@@ -291,7 +254,7 @@ impl Lab {
             context,
             system,
             launcher: wish.launcher,
-            volumes: wish.volumes,
+            exports: wish.exports,
             routers,
             restart,
             shutdown,
@@ -372,6 +335,15 @@ impl Lab {
         self.stop_reconcilers().await;
     }
 
+    /// Ends the VM processes for good, as a power cut would, which releases their volumes' locks.
+    pub async fn end_vms(&mut self) {
+        self.stop_reconcilers().await;
+        for process in self.launcher.list() {
+            self.launcher.kill(process.vm);
+            self.launcher.forget(process.vm).await.unwrap();
+        }
+    }
+
     pub async fn stop_reconcilers(&mut self) {
         if let Some(reconcilers) = self.reconcilers.take() {
             reconcilers.shutdown().await;
@@ -384,6 +356,72 @@ impl Drop for Lab {
         self.shutdown.cancel();
         self.server.abort();
     }
+}
+
+/// The daemon's own services on fake backends. None of their loops runs.
+fn open_services(wish: &Wish, dir: &Path, node: &Node, system: Arc<FakeSystem>) -> Services {
+    let config = DaemonConfig {
+        state: dir.to_owned(),
+        data: dir.join("data"),
+        roots: Roots::below(dir),
+        version: "0.0.0-test".to_owned(),
+        inventory: Inventory::default(),
+        probe_cpu: |_| Err(io::ErrorKind::Unsupported.into()),
+        boot_id: "boot".to_owned(),
+        address: tokio::sync::watch::channel(Default::default()).1,
+        peer_port: 7443,
+        loopback_downloads: Loopback::Refused,
+        upload_idle_max: Duration::MAX,
+        heartbeat: Duration::from_millis(50),
+        election: Duration::from_secs(1),
+        shutdown: CancellationToken::new(),
+    };
+    let backends = Backends {
+        launcher: wish.launcher.clone(),
+        processes: Arc::new(FakeVms {
+            agent: Default::default(),
+            host: node.host,
+            cluster: node.cluster.clone(),
+        }),
+        links: (),
+        converter: Arc::new(OpenConverter),
+        mounts: Arc::new(FakeMounts::new(wish.exports.path().to_owned())),
+        system,
+    };
+    let performance = Performance::open(dir, config.roots.clone()).unwrap();
+    Services::open(&config, &backends, node, performance).unwrap()
+}
+
+fn start_joining(
+    wish: &Wish,
+    dir: &Path,
+    host: HostId,
+    cluster: &Cluster,
+    tls: &TlsIdentity,
+    restart: &CancellationToken,
+) -> Joining {
+    let joiner = Joiner {
+        folder: dir.to_owned(),
+        host,
+        name: wish.name.parse().unwrap(),
+        version: "0.0.0-test".to_owned(),
+        inventory: Inventory::default(),
+        fingerprint: tls.fingerprint().to_string(),
+        key: hex(&Sha256::digest(host.0)),
+        port: 7443,
+        address: Box::new(|| Some(IpAddr::V4(Ipv4Addr::LOCALHOST))),
+        neighbours: Neighbours::default(),
+        cluster: cluster.clone(),
+        restart: restart.clone(),
+        pace: Pace {
+            waiting: Duration::from_millis(20),
+            refused: Duration::from_millis(20),
+        },
+    };
+    let joining = Joining::open(joiner, None).unwrap();
+    let running = joining.clone();
+    tokio::spawn(async move { running.run().await });
+    joining
 }
 
 async fn cluster(dir: &TempDir, host: HostId, level: u32) -> Cluster {
@@ -447,7 +485,7 @@ impl OtherHosts for FakeOthers {
         request: Request<Body>,
     ) -> BoxFuture<'_, Result<Response<Incoming>, String>> {
         let router = self.routers.lock().unwrap().get(&host).cloned();
-        let from = From::Peer(self.host);
+        let from = Origin::Peer(self.host);
         Box::pin(async move {
             let router = router.ok_or("nobody is there")?;
             let (ours, theirs) = tokio::io::duplex(64 * 1024);
@@ -471,13 +509,12 @@ impl OtherHosts for FakeOthers {
 struct FakeVms {
     agent: super::agent::LocalAgent,
     host: HostId,
-    cluster: Option<Cluster>,
+    cluster: Cluster,
 }
 
 impl FakeVms {
     fn here(&self, vm: VmId) -> io::Result<()> {
-        let host_of = |cluster: &Cluster| cluster.read(|state| state.vm(vm).map(|vm| vm.host));
-        let host = self.cluster.as_ref().and_then(host_of);
+        let host = self.cluster.read(|state| state.vm(vm).map(|vm| vm.host));
         let here = (host == Some(self.host)).then_some(());
         here.ok_or(io::ErrorKind::NotFound.into())
     }
@@ -527,7 +564,7 @@ impl VmProcesses for FakeVms {
 
     fn vmm_logs(&self) -> io::Result<std::collections::BTreeSet<VmId>> {
         let all = |state: &State| Vec::from_iter(state.vms().map(|vm| vm.id));
-        Ok(self.cluster.iter().flat_map(|it| it.read(all)).collect())
+        Ok(self.cluster.read(all).into_iter().collect())
     }
 
     fn interrupt(&self, vm: VmId) -> BoxFuture<'_, Result<(), String>> {
@@ -543,7 +580,7 @@ impl VmProcesses for FakeVms {
     fn dump(&self, vm: VmId) -> BoxFuture<'_, Result<Dump, String>> {
         let here = self.here(vm).map_err(|_| "no process".to_owned());
         let is_torn = |state: &State| state.vm(vm).is_some_and(|vm| vm.name.as_str() == "torn");
-        let is_torn = self.cluster.as_ref().is_some_and(|it| it.read(is_torn));
+        let is_torn = self.cluster.read(is_torn);
         let pieces = (0..100).map(|number| Ok(Bytes::from(vec![number; 100_000])));
         let end = is_torn.then(|| Err(io::ErrorKind::BrokenPipe.into()));
         let memory = stream::iter(pieces.chain(end)).boxed();
@@ -707,6 +744,7 @@ impl InstallerApi for FakeInstaller {
                 phase: InstallPhase::Waiting,
                 uefi: true,
                 awaits_seed: false,
+                firmware_raid_disks: Vec::new(),
             })
         })
     }

@@ -97,7 +97,7 @@ async fn vm(client: &Client, name: &str) -> api::vms::Vm {
 
 /// Reports a backup task as done, because the lab's host runs no backup jobs.
 async fn finish(lab: &Lab, task: TaskId, result: JobResult) {
-    let (host, next) = (lab.context.host.unwrap(), TaskId::mint());
+    let (host, next) = (lab.context.host().unwrap(), TaskId::mint());
     for report in [
         JobReport::Started(host),
         JobReport::Succeeded { result, next },

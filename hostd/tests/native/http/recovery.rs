@@ -60,7 +60,7 @@ async fn of_three_hosts_one_goes_on_alone_and_its_vms_never_notice() {
     let lab = Lab::new().await;
     let admin = lab.admin().await;
     lab.user(&admin, "olaf", Role::Operator).await;
-    let (beta, gamma) = (lab.beside("beta").await, lab.beside("gamma").await);
+    let (beta, mut gamma) = (lab.beside("beta").await, lab.beside("gamma").await);
     pool(&admin).await;
     let own = with_disk(&admin, "own", Some("lqx-test"), None).await;
     runs(&admin, &own).await;
@@ -89,6 +89,7 @@ async fn of_three_hosts_one_goes_on_alone_and_its_vms_never_notice() {
     ask.give_up.push("gamma".parse().unwrap());
     let founded = lab.stranger().system_recover(&ask).await.unwrap();
     assert_eq!(founded.lost, ["vm `theirs`", "volume `theirs`"]);
+    gamma.end_vms().await;
     drop((beta, gamma));
 
     let launches = lab.launcher.launches();
@@ -134,7 +135,7 @@ async fn backup(admin: &Client, phrase: &str) -> Vec<u8> {
 #[tokio::test]
 async fn a_backup_brings_the_cluster_up_on_a_new_host_and_starts_nothing() {
     const PHRASE: &str = "a phrase nobody guesses";
-    let old = Lab::new().await;
+    let mut old = Lab::new().await;
     let admin = old.admin().await;
     pool(&admin).await;
     let mut web = with_disk(&admin, "web", None, Some("nas")).await;
@@ -143,9 +144,10 @@ async fn a_backup_brings_the_cluster_up_on_a_new_host_and_starts_nothing() {
     let local = with_disk(&admin, "local", None, None).await;
     runs(&admin, &local).await;
     let file = backup(&admin, PHRASE).await;
+    old.end_vms().await;
     // What the pool's server has is there whoever asks.
     let wish = Wish {
-        volumes: old.volumes.clone(),
+        exports: old.exports.clone(),
         ..Wish::default()
     };
     let new = Lab::wish(wish).await;
@@ -175,7 +177,7 @@ async fn a_backup_brings_the_cluster_up_on_a_new_host_and_starts_nothing() {
     let admin = new.sign_in("admin").await;
     let hosts = admin.host_list().await.unwrap().items;
     assert_eq!(hosts.len(), 1);
-    assert_eq!(Some(hosts[0].id), new.context.host);
+    assert_eq!(hosts[0].id, new.context.host().unwrap());
     let web = admin.vm_get("web").await.unwrap();
     assert_eq!(web.phase, VmPhase::Failed);
     assert_eq!(web.condition.unwrap().code, FaultCode::HostRemoved);

@@ -108,7 +108,7 @@ async fn the_console_accepts_a_code_once_when_nothing_can_be_committed() {
     }
     let lab = Lab::new().await;
     let (_, next, _) = enroll(&lab.admin().await).await;
-    lab.context.cluster.clone().unwrap().shutdown().await;
+    lab.context.cluster().unwrap().clone().shutdown().await;
     assert_eq!(unlock(&lab, None).await, Err(TotpRequired));
     assert_eq!(unlock(&lab, Some(&next)).await, Ok(()));
     assert_eq!(unlock(&lab, Some(&next)).await, Err(Unauthenticated));

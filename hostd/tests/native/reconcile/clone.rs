@@ -1,10 +1,12 @@
 //! VMs made of other VMs: copied once, whatever comes in between.
 
+use std::os::unix::fs::MetadataExt;
+
 use api::FaultCode;
 use api::units::Percent;
 use api::vms::VmClone;
 use hostd::reconcile::volumes::{self, Step};
-use hostd::storage::Progress;
+use hostd::storage::{CopyPlan, Progress};
 use hostd_state::records::vms::snapshots::SnapshotAct;
 
 use super::*;
@@ -30,23 +32,27 @@ impl World {
         (vm, volume)
     }
 
+    /// The only step that local storage needs now, which must be a copy.
+    async fn planned_copy(&self) -> CopyPlan {
+        let wanted = |state: &State| volumes::wanted(state, self.host, None);
+        let have = self.hands.volumes.list().await.unwrap();
+        match &volumes::plan(&self.agreed.read(wanted), &have)[..] {
+            [Step::Copy(plan)] => plan.clone(),
+            steps => panic!("{steps:?}"),
+        }
+    }
+
     fn volume_phase(&self, volume: VolumeId) -> VolumePhase {
         let phase = |state: &State| state.volume(volume).unwrap().phase;
         self.agreed.read(phase)
     }
 }
 
-fn busy() -> Fault {
-    Fault::new(
-        FaultCode::VolumeInUse,
-        "its last process is still going",
-        "n",
-    )
-}
-
 #[tokio::test]
 async fn a_clone_of_a_running_vm_has_the_files_and_variables_of_the_snapshot() {
     let world = World::new();
+    let variables = world.variables_path(None, world.vm);
+    fs::write(&variables, "before").unwrap();
     world.settle().await;
     world.start();
     world.settle().await;
@@ -61,22 +67,23 @@ async fn a_clone_of_a_running_vm_has_the_files_and_variables_of_the_snapshot() {
     });
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
+    fs::write(&variables, "after").unwrap();
     let (clone, volume) = world.clone_vm(Some("a"));
-    world.settle().await;
-    let plan = world.hands.volumes.copied(volume).unwrap();
+    let plan = world.planned_copy().await;
     assert_eq!((plan.of, plan.files), (world.volume, vec![0]));
     assert!(!plan.is_head, "the VM writes to another file");
-    assert!(world.hands.volumes.has_variables(clone));
+    world.settle().await;
+    let inherited = fs::read_to_string(world.variables_path(None, clone));
+    assert_eq!(inherited.unwrap(), "before");
     assert_eq!(world.volume_phase(volume), VolumePhase::Ready);
     assert_eq!(world.phase(), VmPhase::Running);
 }
 
 #[tokio::test]
 async fn a_host_that_restarts_copies_anew_and_what_is_copied_waits_for_that() {
-    let world = World::new();
-    world.settle().await;
+    let (world, _) = World::in_block_pool().await;
     let (_, volume) = world.clone_vm(None);
-    world.hands.volumes.fail(Some(busy()));
+    world.drivers().fail(Some(in_use));
     world.settle().await;
     assert_eq!(world.volume_phase(volume), VolumePhase::Creating);
 
@@ -98,7 +105,7 @@ async fn a_host_that_restarts_copies_anew_and_what_is_copied_waits_for_that() {
     let why = world.agreed.read(condition);
     assert_eq!(why.code, FaultCode::BeingCloned, "{why:?}");
 
-    world.hands.volumes.fail(None);
+    world.drivers().fail(None);
     world.settle().await;
     assert_eq!(world.volume_phase(volume), VolumePhase::Ready);
     assert_eq!(world.phase(), VmPhase::Running);
@@ -109,77 +116,59 @@ async fn a_copy_that_was_made_and_not_told_is_not_made_again() {
     let world = World::new();
     world.settle().await;
     let (_, volume) = world.clone_vm(None);
-    let want = world
-        .agreed
-        .read(|state| volumes::wanted(state, world.host, None));
-    let have = world.hands.volumes.list().await.unwrap();
-    let steps = volumes::plan(&want, &have);
-    let [Step::Copy(plan)] = &steps[..] else {
-        panic!("{steps:?}");
-    };
-    let progress = Progress::new(Percent(0));
-    let copied = world.hands.volumes.copy(plan.clone(), progress);
-    copied.await.unwrap();
-    let made = world.hands.volumes.made();
+    let (plan, progress) = (world.planned_copy().await, Progress::new(Percent(0)));
+    world.hands.volumes.copy(plan, progress).await.unwrap();
+    // While the copy is open, no other file can get its inode number.
+    let path = world.volume_path(None, volume);
+    let copy = fs::File::open(&path).unwrap();
     world.settle().await;
     assert_eq!(world.volume_phase(volume), VolumePhase::Ready);
-    assert_eq!(world.hands.volumes.made(), made);
+    assert_eq!(
+        path.metadata().unwrap().ino(),
+        copy.metadata().unwrap().ino()
+    );
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_copy_that_takes_long_holds_up_no_other_volume() {
-    let world = World::new();
-    world.settle().await;
+    let (world, pool) = World::in_block_pool().await;
     let (_, volume) = world.clone_vm(None);
-    world.hands.volumes.hold_copies(true);
-    let ready = |state: &State, text: &str| {
-        let volume = state.volume_ref(&Ref::Name(name(text)));
-        volume.is_some_and(|volume| volume.phase == VolumePhase::Ready)
-    };
+    world.drivers().hold(true);
     let another = async {
-        while world.hands.volumes.copied(volume).is_none() {
-            tokio::task::yield_now().await;
-        }
-        world.agreed.apply(Command::VolumeCreate {
-            volume: VolumeId::mint(),
-            task: TaskId::mint(),
-            host: world.host,
-            spec: VolumeCreate::empty(name("another"), Mib(1)),
-        });
-        world
-            .agreed
-            .until(|state| ready(state, "another"), Duration::from_secs(5))
-            .await;
+        world.calls_are_held(1).await;
+        let another = world.add_volume("another", Some(pool));
+        skip_second().await;
+        let is_ready = |state: &State| state.volume(another).unwrap().phase == VolumePhase::Ready;
+        world.agreed.until(is_ready, PATIENCE).await;
         assert_eq!(world.volume_phase(volume), VolumePhase::Creating);
-        world.hands.volumes.hold_copies(false);
+        world.drivers().hold(false);
     };
     let (round, ()) = tokio::join!(once(&world.agreed, world.host, &world.hands), another);
     round.unwrap();
     assert_eq!(world.volume_phase(volume), VolumePhase::Ready);
+    assert_eq!(world.drivers().copies(), 1);
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_cancelled_clone_stops_its_copy_before_it_is_deleted() {
-    let world = World::new();
-    world.settle().await;
+    let (world, _) = World::in_block_pool().await;
     let (clone, volume) = world.clone_vm(None);
     let job = |state: &State| state.tasks().find_map(|it| it.parent);
-    let (task, made) = (world.agreed.read(job).unwrap(), world.hands.volumes.made());
-    world.hands.volumes.hold_copies(true);
+    let task = world.agreed.read(job).unwrap();
+    world.drivers().hold(true);
     let cancel = async {
-        while world.hands.volumes.copied(volume).is_none() {
-            tokio::task::yield_now().await;
-        }
+        world.calls_are_held(1).await;
         world.agreed.apply(Command::TaskCancel { task });
-        // The clock is paused, so this only lets the reconciler's timers fire.
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        for _ in 0..3 {
+            skip_second().await;
+        }
         assert_eq!(world.volume_phase(volume), VolumePhase::Creating);
-        world.hands.volumes.hold_copies(false);
+        world.drivers().hold(false);
     };
     let (round, ()) = tokio::join!(once(&world.agreed, world.host, &world.hands), cancel);
     round.unwrap();
     world.settle().await;
-    assert_eq!(world.hands.volumes.made(), made);
+    assert_eq!(world.drivers().copies(), 0);
     let is_gone = |state: &State| state.vm(clone).is_none() && state.volume(volume).is_none();
     assert!(world.agreed.read(is_gone));
 }

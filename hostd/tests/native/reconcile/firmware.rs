@@ -27,7 +27,7 @@ async fn a_vm_with_firmware_needs_no_image_and_what_is_its_own_goes_with_it() {
         task: task(),
     });
     world.settle().await;
-    assert!(!world.hands.volumes.has_variables(vm));
+    assert_eq!(world.files("firmware"), [""; 0]);
     world.start();
     world.settle().await;
     assert_eq!(world.process(), Some((1, Phase::Running)));
@@ -45,11 +45,9 @@ async fn a_vm_with_firmware_needs_no_image_and_what_is_its_own_goes_with_it() {
     world.hands.launcher.becomes(vm, exit);
     world.settle().await;
     assert_eq!(world.phase(), VmPhase::Stopped);
-    let volumes = &world.hands.volumes;
-    let kept = (volumes.has_variables(vm), volumes.has_tpm(vm));
-    assert_eq!(kept, (true, true), "while it is off");
+    let kept = [format!("{vm}.tpm"), format!("{vm}.vars")];
+    assert_eq!(world.files("firmware"), kept, "while it is off");
     world.agreed.apply(Command::VmDelete { vm, task: task() });
     world.settle().await;
-    assert!(!world.hands.volumes.has_variables(vm));
-    assert!(!world.hands.volumes.has_tpm(vm));
+    assert_eq!(world.files("firmware"), [""; 0]);
 }

@@ -91,15 +91,18 @@ async fn a_vm_runs_as_long_as_its_host_may_and_not_at_all_where_it_is_no_more() 
 #[tokio::test]
 async fn a_vm_that_stands_is_ended_once_it_is_claimed_for_a_later_generation() {
     let world = World::leased(0).await;
-    let (vm, volumes) = (world.vm, &world.hands.volumes);
+    let (vm, pool) = (world.vm, Some(world.add_nfs_pool().await));
+    let claim = |vm: VmId, generation: u64| {
+        fs::write(world.path(pool, &format!("claims/{vm}.{generation}")), "").unwrap();
+    };
     let running = Some((1, Phase::Running));
     for (vm, generation) in [(vm, 0), (vm, 1), (VmId::mint(), 2)] {
-        volumes.claim(vm, generation).await.unwrap();
+        claim(vm, generation);
     }
     world.settle().await;
     assert_eq!(world.process(), running);
 
-    volumes.claim(vm, 2).await.unwrap();
+    claim(vm, 2);
     world.agreed.lease.send_replace(now_ms() + 3_600_000);
     world.settle().await;
     assert_eq!(world.process(), running, "its host has a lease");

@@ -8,7 +8,8 @@ impl World {
         let all = || (self.everything(), hands.launcher.list());
         for _ in 0..20 {
             let before = all();
-            once(&self.agreed, self.host, &self.hands).await.unwrap();
+            // A simulated process keeps its locks until its host has cleaned it up.
+            self.settle().await;
             once(&self.agreed, other, hands).await.unwrap();
             if all() == before {
                 return;
@@ -22,12 +23,7 @@ impl World {
 async fn a_vm_leaves_its_host_and_goes_on_from_its_state_on_another() {
     let (world, ..) = World::in_pool().await;
     let beta = world.joined("beta");
-    let hands = fake::backends();
-    let there = Arc::new(FakeBackends {
-        // As if all of it were in the pool.
-        volumes: world.hands.volumes.clone(),
-        ..hands
-    });
+    let there = world.storage.backends(&world.agreed, beta);
     world.settle_with(beta, &there).await;
     world.start();
     world.settle_with(beta, &there).await;

@@ -2,19 +2,14 @@
 
 mod refresh;
 
-use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use api::FaultCode;
-use api::ids::{ImportPlanId, PoolId};
+use api::ids::ImportPlanId;
 use futures_util::future::BoxFuture;
-use hostd::fake::{FakeImages, FakeLauncher, FakeLinks};
 use hostd::on_demand::{BlockSource, Copies, SourceError, Sources, Urgency};
-use hostd::reconcile::HostBackends;
 use hostd::storage::file::FileVolumes;
-use hostd::storage::pools::{HostVolumes, Places};
-use hostd::storage::shared::Place;
 use hostd::vms::fault;
 use hostd_state::records::volumes::on_demand::{OnDemand, Origin};
 use tokio_util::task::AbortOnDropHandle;
@@ -22,7 +17,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::*;
 
 pub(super) const MIB: usize = 1 << 20;
-pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// While the source is broken, it serves only what lies before this offset.
 const REACHABLE_BYTES: u64 = 32 << 20;
 
@@ -74,26 +68,10 @@ impl Sources for OneDisk {
     }
 }
 
-pub(super) struct Local;
-
-impl Places for Local {
-    fn of_volume(&self, _: VolumeId) -> Option<PoolId> {
-        None
-    }
-
-    fn of_vm(&self, _: VmId) -> Option<PoolId> {
-        None
-    }
-
-    fn is_here(&self, _: VmId) -> bool {
-        true
-    }
-}
-
 /// The VM of [`World`], with its volume in real local storage and a broken source.
 struct Bench {
     world: World,
-    backends: Arc<HostBackends<(FakeLauncher, HostVolumes, FakeImages, FakeLinks)>>,
+    backends: Arc<FakeBackends>,
     disk: Arc<Disk>,
     data: tempfile::TempDir,
 }
@@ -107,17 +85,8 @@ impl Bench {
         let incomplete = format!(r#""on_demand":{},{record}"#, serde_json::json!(copy));
         world.agreed.edit(&record, &incomplete);
 
-        let place = Place {
-            data: data.path().to_owned(),
-            host: world.host,
-        };
         let own = FileVolumes::open_pool(data.path()).unwrap();
-        let backends = Arc::new(HostBackends::new(
-            FakeLauncher::default(),
-            HostVolumes::new(own, place, Arc::new(Local)),
-            FakeImages::default(),
-            FakeLinks::default(),
-        ));
+        let backends = Arc::new(fake::backends(own.standalone()));
         backends.images.store(world.kernel, 7);
         let mut content = vec![0; 48 * MIB + 1536];
         for (index, sector) in content.chunks_mut(512).enumerate() {

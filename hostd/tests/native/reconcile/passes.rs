@@ -1,6 +1,5 @@
 //! The passes of a warm import, from VMDK files in memory into a real volume.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -14,23 +13,19 @@ use api::import_sources::{
 };
 use api::users::Secret;
 use futures_util::future::BoxFuture;
-use hostd::fake::{
-    DeltaFormat, EsxiDisk, FakeImages, FakeLauncher, FakeLinks, MemoryFiles, OpenConverter,
-};
+use hostd::fake::{DeltaFormat, EsxiDisk, FakeLauncher, MemoryFiles, OpenConverter};
 use hostd::on_demand::{
     BlockSource, Copies, PassError, PassReader, PassRequest, SourceError, Sources,
 };
-use hostd::reconcile::HostBackends;
 use hostd::storage::file::FileVolumes;
 use hostd::storage::pools::HostVolumes;
 use hostd::storage::remote::{Batch, Depth, Reader, RemoteDisk, Runs};
-use hostd::storage::shared::Place;
 use hostd::vms::fault;
 use hostd_state::jobs::imports::{CopyWork, ImportChange, ImportIds, ImportReport};
 use hostd_state::records::volumes::on_demand::OnDemand;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::on_demand::{Local, MIB, PATIENCE};
+use super::on_demand::MIB;
 use super::*;
 
 const SIZE: usize = 16 * MIB;
@@ -147,10 +142,6 @@ impl Bench {
         let (agreed, data) = (Alone::default(), tempfile::tempdir().unwrap());
         let host = host(&agreed);
         let own = FileVolumes::open_pool(data.path()).unwrap();
-        let place = Place {
-            data: data.path().to_owned(),
-            host,
-        };
         let mut base = vec![0; SIZE];
         base[..MIB].fill(1);
         base[9 * MIB..10 * MIB].fill(2);
@@ -168,17 +159,12 @@ impl Bench {
             plan: ImportPlanId::mint(),
             vm: VmId::mint(),
             volume: VolumeId::mint(),
-            volumes: HostVolumes::new(own, place, Arc::new(Local)),
+            volumes: own.standalone(),
             source: Arc::new(Source(Mutex::new(model))),
             data,
         };
         bench.start_plan();
-        let backends = Arc::new(HostBackends::new(
-            FakeLauncher::default(),
-            bench.volumes.clone(),
-            FakeImages::default(),
-            FakeLinks::default(),
-        ));
+        let backends = Arc::new(fake::backends(bench.volumes.clone()));
         let is_ready =
             |state: &State| state.volume(bench.volume).unwrap().phase == VolumePhase::Ready;
         let rounds = async {
@@ -335,7 +321,7 @@ async fn passes_and_a_cutover_leave_a_sparse_and_sealed_copy() {
     bench.report(ImportReport::SourceStopped);
     bench.snapshot(&[(0, &[5; 2048][..])]);
     assert!(bench.is_current_after_pass().await);
-    let is_sealed = || bench.volumes.is_copy_verified(bench.vm, bench.volume);
+    let is_sealed = || bench.volumes.is_verified(bench.vm, bench.volume.into());
     assert_eq!(is_sealed().await, Ok(false));
     bench.report(ImportReport::Confirmed);
     bench.until(|copy| copy.is_none()).await;
@@ -399,7 +385,7 @@ async fn a_locked_disk_is_exported_and_a_locked_delta_is_postponed() {
 async fn a_restored_state_cannot_overwrite_a_sealed_volume() {
     let bench = Bench::new(None).await;
     bench.snapshot(&[]);
-    let sealed = bench.volumes.mark_copy_verified(bench.vm, bench.volume);
+    let sealed = bench.volumes.mark_verified(bench.vm, bench.volume.into());
     sealed.await.unwrap();
     let _daemon = bench.daemon();
     bench.until(|copy| copy.is_none()).await;

@@ -4,61 +4,21 @@ use super::*;
 
 use api::FaultCode;
 use api::ids::PoolId;
-use api::pools::{PoolCreate, PoolKind, PoolPhase};
-use hostd::reconcile::{HostBackends, Reconcilers};
-use hostd::storage::{Overlay, Overlays};
+use api::pools::PoolPhase;
+use hostd::storage::Overlay;
+use hostd::storage::driver::DriverError;
+use hostd::storage::error::StorageError;
 
 impl World {
     fn pool_phase(&self, pool: PoolId) -> PoolPhase {
         self.agreed.read(|state| state.pool(pool).unwrap().phase)
-    }
-
-    /// `web` has its only disk in a new pool.
-    pub(super) async fn in_pool() -> (Self, PoolId, VolumeId) {
-        let world = Self::new();
-        let (pool, volume) = (PoolId::mint(), VolumeId::mint());
-        let kind = PoolKind::Nfs {
-            server: "nas".into(),
-            export: "/vms".into(),
-        };
-        let spec = PoolCreate {
-            name: name("nas"),
-            kind,
-        };
-        let task = TaskId::mint();
-        world.agreed.apply(Command::PoolCreate { pool, task, spec });
-        world.settle().await;
-        assert_eq!(world.pool_phase(pool), PoolPhase::Ready);
-        let spec = VolumeCreate {
-            pool: Some(Ref::Id(pool.0)),
-            ..VolumeCreate::empty(name("shared"), Mib(64))
-        };
-        world.agreed.apply(Command::VolumeCreate {
-            volume,
-            task: TaskId::mint(),
-            host: world.host,
-            spec,
-        });
-        let disk = DiskSpec::new(Ref::Id(volume.0));
-        let update = VmUpdate {
-            disks: Some(vec![disk]),
-            ..VmUpdate::default()
-        };
-        world.agreed.apply(Command::VmUpdate {
-            vm: world.vm,
-            update,
-            macs: vec![],
-        });
-        world.settle().await;
-        (world, pool, volume)
     }
 }
 
 #[tokio::test]
 async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
     let (world, pool, volume) = World::in_pool().await;
-    let away = Fault::new(FaultCode::PoolAway, "no answer", "n");
-    world.hands.volumes.away(Some(away));
+    world.set_unavailable(pool, true);
     let task = world.start();
     world.settle().await;
     assert_eq!(world.pool_phase(pool), PoolPhase::Failed);
@@ -70,9 +30,8 @@ async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
     });
     assert_eq!(why.unwrap().code, FaultCode::PoolAway);
     assert_eq!(phase, VolumePhase::Ready);
-    assert_eq!(world.hands.volumes.claims().await.unwrap(), []);
 
-    world.hands.volumes.away(None);
+    world.set_unavailable(pool, false);
     world.settle().await;
     assert_eq!(world.pool_phase(pool), PoolPhase::Ready);
     assert_eq!(world.phase(), VmPhase::Running);
@@ -81,16 +40,22 @@ async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
 
 #[tokio::test]
 async fn a_vm_whose_volume_is_locked_is_claimed_and_the_claim_goes_with_it() {
-    let (world, ..) = World::in_pool().await;
-    let (vm, volumes) = (world.vm, &world.hands.volumes);
-    let locked = Fault::new(FaultCode::VolumeLocked, "another host has it", "n");
-    volumes.away(Some(locked));
+    // Only a real NFS server reports such a lock, so a second disk's driver stands in for it.
+    let (world, _, shared) = World::in_pool().await;
+    let block = world.add_volume("block", Some(world.add_block_pool().await));
+    world.set_disks(&[shared, block]).await;
+    let (vm, volumes, drivers) = (world.vm, &world.hands.volumes, world.drivers());
+    drivers.fail(Some(|| DriverError::Unreachable("no answer".into())));
     world.start();
+    world.settle().await;
+    assert_eq!(volumes.claims().await.unwrap(), [], "an outage is no lock");
+
+    drivers.fail(Some(|| StorageError::Locked { path: "a".into() }.into()));
     world.settle().await;
     assert_eq!(world.phase(), VmPhase::Starting);
     assert_eq!(volumes.claims().await.unwrap(), [(vm, 1)]);
 
-    volumes.away(None);
+    drivers.fail(None);
     world.settle().await;
     assert_eq!(world.phase(), VmPhase::Running);
     let exit = Phase::Ended(VmExit::GuestPowerOff);
@@ -124,17 +89,30 @@ async fn a_pool_is_given_up_when_nothing_is_in_it() {
     assert!(world.agreed.read(|state| state.pool(pool).is_none()));
 }
 
-/// A VM that runs on a host which then restarts, and goes on alone. What becomes of the VM and its volume, and how often it was launched.
-async fn after_founding(changed: bool) -> (VmPhase, VolumePhase, u64) {
-    let (world, _, volume) = World::in_pool().await;
+/// What a volume has gained that the state of a recovered cluster lacks.
+enum NewLayer {
+    None,
+    Intact,
+    Damaged,
+}
+
+/// Recovers the cluster on the host of a running VM, and reboots that host. Returns the phases of
+/// the VM and its volume, the volume's active layer, and the number of launches.
+async fn after_founding(layer: NewLayer) -> (VmPhase, VolumePhase, u32, u64) {
+    let (world, pool, volume) = World::in_pool().await;
     world.start();
     world.settle().await;
-    let volumes = &world.hands.volumes;
-    if changed {
-        // A snapshot was taken of it elsewhere, of which this host has not heard.
-        let overlay = Overlay { volume, number: 1 };
-        let taken = volumes.create_overlay(overlay, 0, 64 << 20, false);
-        taken.await.unwrap();
+    match layer {
+        NewLayer::None => {}
+        NewLayer::Intact => {
+            let (volumes, overlay) = (&world.hands.volumes, Overlay { volume, number: 1 });
+            let created = volumes.create_overlay(overlay, 0, 64 << 20, true);
+            created.await.unwrap();
+        }
+        NewLayer::Damaged => {
+            let path = world.path(Some(pool), &format!("volumes/{volume}.1.qcow2"));
+            fs::write(path, "").unwrap();
+        }
     }
     world.agreed.found(world.host);
     world.agreed.apply(Command::HostBooted {
@@ -143,17 +121,19 @@ async fn after_founding(changed: bool) -> (VmPhase, VolumePhase, u64) {
     });
     assert_eq!(world.phase(), VmPhase::Starting);
     world.settle().await;
-    let phase = |state: &State| state.volume(volume).unwrap().phase;
-    let phase = world.agreed.read(phase);
-    (world.phase(), phase, world.hands.launcher.launches())
+    let record = world.agreed.read(|it| it.volume(volume).cloned()).unwrap();
+    let launches = world.hands.launcher.launches();
+    (world.phase(), record.phase, record.files.head(), launches)
 }
 
 #[tokio::test]
-async fn a_founders_vms_come_up_again_unless_their_volumes_have_other_files() {
-    let whole = after_founding(false).await;
-    assert_eq!(whole, (VmPhase::Running, VolumePhase::Ready, 2));
-    let changed = after_founding(true).await;
-    assert_eq!(changed, (VmPhase::Failed, VolumePhase::Failed, 1));
+async fn a_founders_vms_restart_only_on_the_layers_that_the_pool_has() {
+    let unchanged = after_founding(NewLayer::None).await;
+    assert_eq!(unchanged, (VmPhase::Running, VolumePhase::Ready, 0, 2));
+    let adopted = after_founding(NewLayer::Intact).await;
+    assert_eq!(adopted, (VmPhase::Running, VolumePhase::Ready, 1, 2));
+    let damaged = after_founding(NewLayer::Damaged).await;
+    assert_eq!(damaged, (VmPhase::Failed, VolumePhase::Failed, 0, 1));
 }
 
 #[tokio::test]
@@ -175,16 +155,7 @@ async fn the_disks_in_a_pool_share_its_limits_as_they_come() {
         },
     };
     world.agreed.apply(limit(Some(100)));
-    let spec = VolumeCreate {
-        pool: Some(Ref::Id(pool.0)),
-        ..VolumeCreate::empty(name("second"), Mib(64))
-    };
-    world.agreed.apply(Command::VolumeCreate {
-        volume: VolumeId::mint(),
-        task: TaskId::mint(),
-        host: world.host,
-        spec,
-    });
+    world.add_volume("second", Some(pool));
     assert_eq!(rates().await, [Some(100)]);
     let change = VmChange::AddDisk(serde_json::from_str(r#"{"volume": "second"}"#).unwrap());
     world.agreed.apply(Command::VmPlug {
@@ -199,7 +170,7 @@ async fn the_disks_in_a_pool_share_its_limits_as_they_come() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_leaves_a_host_whose_probes_fail_only_when_its_io_fails_too() {
-    stays_until(|world| world.hands.volumes.set_vms_with_io(vec![VmId::mint()])).await;
+    stays_until(|world| world.hands.launcher.expose_files(world.vm, false)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,7 +181,7 @@ async fn a_vm_that_can_read_but_not_write_leaves_a_host_whose_probes_fail() {
 
 async fn stays_until(fault: impl FnOnce(&World)) {
     let (world, pool, _) = World::in_pool().await;
-    let (vm, agreed, volumes) = (world.vm, &world.agreed, &world.hands.volumes);
+    let (vm, agreed) = (world.vm, &world.agreed);
     for host in ["beta", "gamma"].map(|it| world.joined(it)) {
         let report = hostd_state::Report::Ready;
         agreed.apply(Command::PoolObserved { pool, host, report });
@@ -226,19 +197,9 @@ async fn stays_until(fault: impl FnOnce(&World)) {
     });
     world.start();
     world.settle().await;
-    volumes.set_vms_with_io(vec![vm]);
-    volumes.away(Some(hostd::vms::fault(
-        FaultCode::PoolAway,
-        "no answer",
-        "wait",
-    )));
-    let hands = HostBackends::new(
-        world.hands.launcher.clone(),
-        volumes.clone(),
-        world.hands.images.clone(),
-        world.hands.links.clone(),
-    );
-    let reconcilers = Reconcilers::spawn(agreed, world.host, hands);
+    world.hands.launcher.expose_files(vm, true);
+    world.set_unavailable(pool, true);
+    let reconcilers = world.spawn();
     tokio::time::sleep(Duration::from_secs(120)).await;
     assert_eq!(agreed.read(|it| it.stuck_on(world.host, pool)), [vm]);
     assert_eq!(world.process(), Some((1, Phase::Running)));

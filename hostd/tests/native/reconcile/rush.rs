@@ -56,6 +56,27 @@ impl World {
         Reconcilers::spawn(&self.agreed, self.host, hands)
     }
 
+    fn add_autostart_vm(&self, text: &str, volume: VolumeId) -> VmId {
+        let (vm, host) = (VmId::mint(), self.host);
+        let boot = BootSpec::Kernel {
+            kernel: Ref::Id(self.kernel.0),
+            initrd: None,
+            cmdline: String::new(),
+        };
+        let spec = VmCreate {
+            autostart: true,
+            disks: vec![DiskSpec::new(Ref::Id(volume.0))],
+            ..VmCreate::new(name(text), Mib(32), boot)
+        };
+        self.agreed.apply(Command::VmCreate {
+            vm,
+            host,
+            spec,
+            macs: vec![],
+        });
+        vm
+    }
+
     fn launched(&self) -> Vec<VmId> {
         let have = self.hands.launcher.list();
         have.into_iter().map(|have| have.vm).collect()
@@ -131,7 +152,7 @@ async fn unrelated_changes_neither_cause_nor_delay_a_repair() {
     let reconcilers = world.spawn();
     sleep(Duration::from_secs(1)).await;
     world.hands.links.remove(world.network).await.unwrap();
-    world.hands.volumes.lose(world.volume);
+    fs::remove_file(world.volume_path(None, world.volume)).unwrap();
     let noticed = || {
         let phase = (world.agreed).read(|it| it.volume(world.volume).unwrap().phase);
         [
@@ -153,8 +174,7 @@ async fn unrelated_changes_neither_probe_a_pool_nor_list_the_images() {
     let reconcilers = world.spawn();
     sleep(Duration::from_millis(500)).await;
     world.hands.images.remove(world.kernel).await.unwrap();
-    let away = hostd_sys::fault(FaultCode::PoolAway, "no answer", "wait");
-    world.hands.volumes.away(Some(away));
+    world.set_unavailable(pool, true);
     let noticed = |state: &State| {
         [
             state.pool(pool).unwrap().phase_on(world.host) == api::pools::PoolPhase::Failed,
@@ -210,45 +230,29 @@ async fn a_new_nic_leaves_the_other_ports_and_the_uplinks_to_the_timer() {
 
 const OPEN: Duration = Duration::from_secs(2);
 
-/// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each has a disk
-/// that takes [`OPEN`] to open. Only `world.vm` is in a pool. The clock is simulated.
-async fn with_slow_disks(count: usize) -> (World, Vec<VmId>) {
+/// A host with 8 CPUs has to launch `count` VMs by itself, as after a failover. Each launch takes
+/// [`OPEN`] to open its files. Only `world.vm` is in a pool. The clock is simulated.
+async fn with_slow_launches(count: usize) -> (World, Vec<VmId>) {
     let (world, ..) = World::in_pool().await;
     world.agreed.edit("\"cpus\":2", "\"cpus\":8");
     world.agreed.edit("\"memory\":4096", "\"memory\":65536");
-    let (host, mut vms) = (world.host, Vec::new());
+    let (host, mut volumes) = (world.host, Vec::new());
     for number in 0..count {
-        let (volume, task, vm) = (VolumeId::mint(), TaskId::mint(), VmId::mint());
-        let name = name(&format!("vm-{number}"));
-        let spec = VolumeCreate::empty(name.clone(), Mib(1));
+        let (volume, task, text) = (VolumeId::mint(), TaskId::mint(), format!("vm-{number}"));
+        let spec = VolumeCreate::empty(name(&text), Mib(1));
         world.agreed.apply(Command::VolumeCreate {
             volume,
             task,
             host,
             spec,
         });
-        world.settle().await;
-        let boot = BootSpec::Kernel {
-            kernel: Ref::Id(world.kernel.0),
-            initrd: None,
-            cmdline: String::new(),
-        };
-        let spec = VmCreate {
-            autostart: true,
-            disks: serde_json::from_value(serde_json::json!([{"volume": volume}])).unwrap(),
-            ..VmCreate::new(name, Mib(32), boot)
-        };
-        world.agreed.apply(Command::VmCreate {
-            vm,
-            host,
-            spec,
-            macs: vec![],
-        });
-        vms.push(vm);
+        volumes.push((text, volume));
     }
+    world.settle().await;
+    let vms = Vec::from_iter(volumes.iter().map(|it| world.add_autostart_vm(&it.0, it.1)));
     let boot_id = "another".into();
     world.agreed.apply(Command::HostBooted { host, boot_id });
-    world.hands.volumes.delay_opens(OPEN);
+    world.hands.images.delay_opens(OPEN);
     (world, vms)
 }
 
@@ -259,7 +263,7 @@ async fn reach(world: &World, vms: &[VmId], phase: VmPhase, within: Duration) {
 
 #[tokio::test(start_paused = true)]
 async fn fifty_slow_launches_overlap_and_hold_up_no_stop() {
-    let (world, vms) = with_slow_disks(50).await;
+    let (world, vms) = with_slow_launches(50).await;
     let (began, reconcilers) = (tokio::time::Instant::now(), world.spawn());
     reach(&world, &vms[..1], VmPhase::Running, OPEN * 2).await;
     let one = began.elapsed();
@@ -273,49 +277,31 @@ async fn fifty_slow_launches_overlap_and_hold_up_no_stop() {
     reconcilers.shutdown().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_failover_opens_the_disks_together_and_says_what_it_waits_for() {
-    let (world, ..) = World::in_pool().await;
-    let (host, vm, mut disks) = (world.host, world.vm, Vec::new());
-    for number in 0..4 {
-        let (volume, task) = (VolumeId::mint(), TaskId::mint());
-        let spec = VolumeCreate::empty(name(&format!("disk-{number}")), Mib(1));
-        world.agreed.apply(Command::VolumeCreate {
-            volume,
-            task,
-            host,
-            spec,
-        });
-        disks.push(serde_json::from_value(serde_json::json!({"volume": volume})).unwrap());
-    }
-    world.settle().await;
-    let update = VmUpdate {
-        disks: Some(disks),
-        ..VmUpdate::default()
-    };
-    world.agreed.apply(Command::VmUpdate {
-        vm,
-        update,
-        macs: vec![],
-    });
-    world.settle().await;
+    let world = World::new();
+    let (host, vm, pool) = (world.host, world.vm, world.add_block_pool().await);
+    let disks = ["a", "b", "c", "d"].map(|it| world.add_volume(it, Some(pool)));
+    world.set_disks(&disks).await;
     world.start();
     let failover = format!(r#""failover":{{"from":"{host}","at":1}},"autostart":"#);
     world.agreed.edit(r#""autostart":"#, &failover);
-    world.hands.volumes.delay_opens(OPEN);
+    world.drivers().hold(true);
     let code = |state: &State| Some(state.vm(vm)?.condition.as_ref()?.code.clone());
-    let (began, reconcilers) = (tokio::time::Instant::now(), world.spawn());
+    let reconcilers = world.spawn();
+    world.calls_are_held(disks.len()).await;
+    skip_second().await;
     let is_explained = |state: &State| code(state) == Some(FaultCode::PoolConnecting);
-    world.agreed.until(is_explained, OPEN).await;
-    reach(&world, &[vm], VmPhase::Running, OPEN * 5).await;
-    assert!(began.elapsed() < OPEN * 2, "{:?}", began.elapsed());
+    world.agreed.until(is_explained, PATIENCE).await;
+    world.drivers().hold(false);
+    reach(&world, &[vm], VmPhase::Running, PATIENCE).await;
     assert_eq!(world.agreed.read(code), None);
     reconcilers.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_is_killed_during_its_launch_stops_only_without_a_process() {
-    let (world, vms) = with_slow_disks(1).await;
+    let (world, vms) = with_slow_launches(1).await;
     let reconcilers = world.spawn();
     sleep(OPEN / 2).await;
     let (vm, task) = (vms[0], TaskId::mint());
@@ -328,41 +314,40 @@ async fn a_vm_that_is_killed_during_its_launch_stops_only_without_a_process() {
 
 #[tokio::test(start_paused = true)]
 async fn vms_that_wait_for_their_storage_do_not_keep_all_slots() {
-    let (world, vms) = with_slow_disks(20).await;
+    let (world, vms) = with_slow_launches(20).await;
     let away = hostd_sys::fault(FaultCode::PoolAway, "no answer", "wait");
-    world.hands.volumes.away(Some(away));
+    world.hands.images.fail_opens(Some(away));
     let reconcilers = world.spawn();
     let were_tried = |state: &State| {
         let mut conditions = vms.iter().map(|vm| state.vm(*vm)?.condition.as_ref());
         conditions.all(|it| it.is_some_and(|it| it.code == FaultCode::PoolAway))
     };
     world.agreed.until(were_tried, OPEN * 3).await;
-    world.hands.volumes.away(None);
+    world.hands.images.fail_opens(None);
     reach(&world, &vms, VmPhase::Running, OPEN * 3).await;
     reconcilers.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn launches_on_hung_storage_hold_up_none_in_another_pool() {
-    let (world, _) = with_slow_disks(20).await;
-    world.hands.volumes.delay_opens(OPEN * 1000);
+    let (world, _) = with_slow_launches(20).await;
+    world.hands.images.delay_opens(OPEN * 1000);
     let reconcilers = world.spawn();
     sleep(OPEN).await;
-    world.hands.volumes.delay_opens(Duration::ZERO);
+    world.hands.images.delay_opens(Duration::ZERO);
     world.start();
     reach(&world, &[world.vm], VmPhase::Running, OPEN).await;
     assert_eq!(world.launched(), [world.vm]);
     reconcilers.shutdown().await;
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_slow_snapshot_holds_up_no_later_one_of_another_vm() {
-    let (world, vms) = with_slow_disks(1).await;
+    let (world, _) = World::in_block_pool().await;
+    let other = world.add_autostart_vm("other", world.volume);
     let reconcilers = world.spawn();
-    reach(&world, &vms, VmPhase::Running, OPEN * 2).await;
-    let [slow, fast] = [TaskId::mint(), TaskId::mint()];
-    for (vm, task, delay) in [(world.vm, slow, OPEN * 10), (vms[0], fast, Duration::ZERO)] {
-        world.hands.volumes.delay_opens(delay);
+    let take = |vm| {
+        let task = TaskId::mint();
         world.agreed.apply(Command::VmSnapshot {
             vm,
             task,
@@ -371,11 +356,21 @@ async fn a_slow_snapshot_holds_up_no_later_one_of_another_vm() {
             memory: false,
             skip_freeze: false,
         });
-        sleep(OPEN).await;
-    }
-    assert_eq!(world.task(fast), TaskPhase::Succeeded);
+        task
+    };
+    let succeeds = async |task: TaskId| {
+        let is_done = |state: &State| state.task(task).unwrap().phase == TaskPhase::Succeeded;
+        // After a minute, the held call would time out and stop holding anything up.
+        world.agreed.until(is_done, PATIENCE / 2).await;
+    };
+    world.drivers().hold(true);
+    let slow = take(world.vm);
+    world.calls_are_held(1).await;
+    let fast = take(other);
+    skip_second().await;
+    succeeds(fast).await;
     assert_eq!(world.task(slow), TaskPhase::Running);
-    sleep(OPEN * 10).await;
-    assert_eq!(world.task(slow), TaskPhase::Succeeded);
+    world.drivers().hold(false);
+    succeeds(slow).await;
     reconcilers.shutdown().await;
 }

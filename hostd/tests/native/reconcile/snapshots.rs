@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::FaultCode;
 use hostd::reconcile::snapshots::Change;
-use hostd::storage::{Overlay, Overlays};
+use hostd::storage::Overlay;
 use hostd_state::records::vms::snapshots::SnapshotAct::{self, Delete, Revert, Take};
 
 use super::*;
@@ -35,19 +35,28 @@ impl World {
     }
 
     async fn overlays(&self) -> Vec<u32> {
-        let overlays = self.hands.volumes.overlays().await.unwrap();
+        let mut overlays = self.hands.volumes.overlays().await.unwrap();
+        overlays.sort();
         overlays.iter().map(|overlay| overlay.number).collect()
+    }
+
+    /// The numbers of the snapshots that have a copy of the VM's UEFI variables.
+    fn kept(&self) -> Vec<u32> {
+        let files = self.files("firmware");
+        let numbers = files.iter().filter_map(|it| it.split('.').nth(1));
+        numbers.filter_map(|it| it.parse().ok()).collect()
     }
 }
 
 #[tokio::test]
 async fn files_come_with_snapshots_and_go_when_none_needs_them() {
     let world = World::new();
+    fs::write(world.variables_path(None, world.vm), "variables").unwrap();
     world.settle().await;
     world.done(Take, "a").await;
     world.done(Take, "b").await;
     assert_eq!(world.overlays().await, [1, 2]);
-    assert_eq!(world.hands.volumes.kept(world.vm), [1, 2]);
+    assert_eq!(world.kept(), [1, 2]);
     world.done(Revert, "a").await;
     assert_eq!(
         world.overlays().await,
@@ -58,7 +67,7 @@ async fn files_come_with_snapshots_and_go_when_none_needs_them() {
     assert_eq!(world.overlays().await, [3]);
     world.done(Delete, "a").await;
     assert_eq!(world.overlays().await, [0_u32; 0]);
-    assert_eq!(world.hands.volumes.kept(world.vm), [0_u32; 0]);
+    assert_eq!(world.kept(), [0_u32; 0]);
 }
 
 #[tokio::test]
@@ -71,7 +80,10 @@ async fn what_was_begun_when_the_host_went_down_is_done_by_the_next_round() {
         number: 1,
     };
     // Made, and nobody was told.
-    let made = world.hands.volumes.create_overlay(overlay, 0, 1, false);
+    let made = world
+        .hands
+        .volumes
+        .create_overlay(overlay, 0, 64 << 20, false);
     made.await.unwrap();
     let start = world.start();
     world.settle().await;
@@ -86,20 +98,14 @@ async fn what_was_begun_when_the_host_went_down_is_done_by_the_next_round() {
 
 #[tokio::test]
 async fn a_vm_does_not_start_while_its_disks_change() {
-    let world = World::new();
-    world.settle().await;
-    let busy = Fault::new(
-        FaultCode::VolumeInUse,
-        "its last process is still going",
-        "n",
-    );
-    world.hands.volumes.fail(Some(busy));
+    let (world, _) = World::in_block_pool().await;
+    world.drivers().fail(Some(in_use));
     let task = world.ask(Take, "a");
     world.start();
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Running);
     assert_eq!((world.phase(), world.process()), (VmPhase::Starting, None));
-    world.hands.volumes.fail(None);
+    world.drivers().fail(None);
     world.settle().await;
     assert_eq!(world.task(task), TaskPhase::Succeeded);
     assert_eq!(world.phase(), VmPhase::Running);
@@ -140,22 +146,26 @@ async fn a_vm_whose_memory_was_kept_goes_on_from_there_again_and_again() {
 async fn a_snapshot_that_fails_leaves_nothing_and_the_vm_as_it_was() {
     let world = World::new();
     world.settle().await;
-    let full = Fault::new(FaultCode::NoSpace, "no space left", "n");
-    world.hands.volumes.fail(Some(full.clone()));
+    fs::write(world.variables_path(None, world.vm), "variables").unwrap();
+    world.set_full(true);
     let task = world.ask(Take, "a");
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));
     assert_eq!(world.overlays().await, [0_u32; 0]);
-    assert_eq!(world.hands.volumes.kept(world.vm), [0_u32; 0]);
+    assert_eq!(world.kept(), [0_u32; 0]);
 
-    world.hands.volumes.fail(None);
+    world.set_full(false);
+    world.settle().await;
     world.done(Take, "a").await;
-    world.hands.volumes.fail(Some(full));
+    // A damaged overlay cannot be merged.
+    let overlay = world.path(None, &format!("volumes/{}.2.qcow2", world.volume));
+    let intact = fs::read(&overlay).unwrap();
+    fs::write(&overlay, [0; 4096]).unwrap();
     let task = world.ask(Delete, "a");
     world.settle().await;
     assert!(matches!(world.task(task), TaskPhase::Failed { .. }));
     assert_eq!(world.overlays().await, [2], "it is needed still");
-    world.hands.volumes.fail(None);
+    fs::write(&overlay, intact).unwrap();
     world.done(Delete, "a").await;
     assert_eq!(world.overlays().await, [0_u32; 0]);
 }

@@ -11,6 +11,7 @@ use hostd_sys::report::chain;
 use tracing::warn;
 use vmm::control::{Answer, Operation};
 use vmm::disk::merging::MergeState;
+use vmm::disk::moving::MoveError;
 
 use super::task::StopRequest;
 use super::{Activity, Entry, Shared};
@@ -163,15 +164,19 @@ impl VmHandle {
 
 /// Bounds the texts and lists in the answer of a process, which is not trusted.
 pub(super) fn response(answer: Answer) -> VmResponse {
+    let bounded = |error| match error {
+        MoveError::Other(text) => MoveError::Other(shortened(&text)),
+        MoveError::NotExtended => MoveError::NotExtended,
+    };
     match answer {
         Answer::Devices { devices } => VmResponse::Devices(devices),
         Answer::Watermarks(watermarks) => VmResponse::Watermarks(watermarks),
         Answer::DiskMove(mut status) => {
-            status.error = status.error.as_deref().map(shortened);
+            status.error = status.error.map(bounded);
             VmResponse::Move(status)
         }
         Answer::DiskMerge { state } => VmResponse::Merge(match state {
-            MergeState::Failed(error) => MergeState::Failed(shortened(&error)),
+            MergeState::Failed(error) => MergeState::Failed(bounded(error)),
             other => other,
         }),
         Answer::CopyProgress { mut copies } => {
@@ -207,8 +212,9 @@ mod tests {
 
     #[test]
     fn an_error_text_of_the_process_is_bounded() {
-        let state = MergeState::Failed("\u{1b}x".repeat(1000));
+        let failed = |text| MergeState::Failed(MoveError::Other(text));
+        let state = failed("\u{1b}x".repeat(1000));
         let state = response(Answer::DiskMerge { state }).merge_state();
-        assert_eq!(state, Ok(MergeState::Failed("x".repeat(500))));
+        assert_eq!(state, Ok(failed("x".repeat(500))));
     }
 }

@@ -80,11 +80,6 @@ impl CallFault {
         Self::new(method, "refuse", fault)
     }
 
-    /// Every call returns a task or lease that fails with a fault of this type, and has no effect.
-    pub fn failed_task(method: &str, fault: &str) -> Self {
-        Self::new(method, "fail_task", fault)
-    }
-
     /// The next call takes effect, but its connection closes before the reply.
     pub fn lost_reply(method: &str) -> Self {
         Self::new(method, "lose_reply", "").times(1)

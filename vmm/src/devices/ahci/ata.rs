@@ -122,7 +122,9 @@ impl DiskSettings {
             // SET MULTIPLE MODE. AHCI hides the block size from the driver.
             0xc6 if u16::from(count) <= MULTIPLE => Request::Acknowledge(0),
             // INITIALIZE DEVICE PARAMETERS, for the only geometry.
-            0x91 if (u64::from(fis.device & 0xf) + 1, count.into()) == (HEADS, SECTORS_PER_TRACK) => {
+            0x91 if (u64::from(fis.device & 0xf) + 1, count.into())
+                == (HEADS, SECTORS_PER_TRACK) =>
+            {
                 Request::Acknowledge(0)
             }
             _ => return Err(ABORTED),
@@ -130,7 +132,11 @@ impl DiskSettings {
     }
 
     /// Decodes a queued read or write: its sectors, and whether a flush has to follow.
-    pub(super) fn decode_queued(&self, fis: &HostFis, access: Access) -> Result<(Sectors, bool), u8> {
+    pub(super) fn decode_queued(
+        &self,
+        fis: &HostFis,
+        access: Access,
+    ) -> Result<(Sectors, bool), u8> {
         let writes = fis.command == WRITE_QUEUED;
         if writes && access == Access::ReadOnly {
             return Err(ABORTED);

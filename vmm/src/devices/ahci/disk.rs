@@ -213,14 +213,20 @@ impl DiskWorker {
             return Ok(Progress::Ended(End::failed(ABORTED), 0));
         };
         let is_command = command.fis.flags & 0x80 != 0;
-        if self.config.ncq && is_command && matches!(command.fis.command, READ_QUEUED | WRITE_QUEUED) {
+        if self.config.ncq
+            && is_command
+            && matches!(command.fis.command, READ_QUEUED | WRITE_QUEUED)
+        {
             return self.execute_queued(job, &command, disk);
         }
         if !self.queue.is_empty() {
             return Ok(self.queue.block());
         }
         if !is_command {
-            return Ok(Progress::Ended(shared.control(job, command.fis.control)?, 0));
+            return Ok(Progress::Ended(
+                shared.control(job, command.fis.control)?,
+                0,
+            ));
         }
         let request = match disk.decode(&command.fis, self.config.access, self.config.ncq) {
             Ok(request) => request,

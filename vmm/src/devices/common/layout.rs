@@ -37,11 +37,15 @@ pub(crate) fn read<T: FromBytes + IntoBytes>(
 /// The structure at the start of `bytes`, whose length must not be the guest's choice.
 pub(crate) fn view<T: FromBytes + KnownLayout + Immutable>(bytes: &[u8]) -> &T {
     const { assert!(align_of::<T>() == 1) };
-    T::ref_from_prefix(bytes).expect("the device sized the buffer").0
+    T::ref_from_prefix(bytes)
+        .expect("the device sized the buffer")
+        .0
 }
 
 /// Like [`view`], for writing.
 pub(crate) fn view_mut<T: FromBytes + IntoBytes + KnownLayout>(bytes: &mut [u8]) -> &mut T {
     const { assert!(align_of::<T>() == 1) };
-    T::mut_from_prefix(bytes).expect("the device sized the buffer").0
+    T::mut_from_prefix(bytes)
+        .expect("the device sized the buffer")
+        .0
 }

@@ -175,7 +175,11 @@ impl Arrived {
         let word: u64 = match layout.is_extended {
             true => {
                 mem.write_obj(0_u64, place).map_err(outside)?;
-                let used = ExtendedStatus { status, length, tag };
+                let used = ExtendedStatus {
+                    status,
+                    length,
+                    tag,
+                };
                 transmute!(used)
             }
             false => {

@@ -158,7 +158,8 @@ impl Adapter {
                     false => Status::InvalidState,
                 };
                 let mut bytes = message.reply(size_of::<InitReply>(), status);
-                let (init, reply): (&Init, &mut InitReply) = (view(&message.0), view_mut(&mut bytes));
+                let (init, reply): (&Init, &mut InitReply) =
+                    (view(&message.0), view_mut(&mut bytes));
                 (reply.who, reply.devices_and_buses) = (init.who, init.devices_and_buses);
                 bytes
             }

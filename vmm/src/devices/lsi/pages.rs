@@ -8,9 +8,9 @@ use vm_memory::{Bytes, GuestAddress};
 use super::TARGETS;
 use super::device::Model;
 use super::layout::{
-    AddressPage, ChipPage, Config, ConfigRequest, ControllerPage0, ExtendedHeader, FlagsPage, Header,
-    NamesPage, PageHeader, PortPage0, PortPage2, SasDevicePage, SasDevicePage2, SasPhyPage0,
-    SasUnitPage0, SasUnitPage1,
+    AddressPage, ChipPage, Config, ConfigRequest, ControllerPage0, ExtendedHeader, FlagsPage,
+    Header, NamesPage, PageHeader, PortPage0, PortPage2, SasDevicePage, SasDevicePage2,
+    SasPhyPage0, SasUnitPage0, SasUnitPage1,
 };
 use super::message::{Message, OWN_TARGET, Status};
 use super::request::{IS_64_BIT, LENGTH};
@@ -325,7 +325,8 @@ impl Pages<'_> {
                 page.target = if is_disk { target } else { 0 };
                 if number == 0 {
                     (page.phy, page.port, page.info) = (target, target, info.into());
-                    page.parent.set(if is_disk { phy_handle(target) } else { 0 });
+                    page.parent
+                        .set(if is_disk { phy_handle(target) } else { 0 });
                     // The device is present, and a disk is permanently mapped to its target.
                     page.flags.set(if is_disk { 7 } else { 1 });
                 }

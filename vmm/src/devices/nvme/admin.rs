@@ -101,8 +101,7 @@ impl NvmeWorker {
             return Err(Status::INVALID_QUEUE_SIZE);
         }
         const CONTIGUOUS: u32 = 1;
-        if command.cdw11 & CONTIGUOUS == 0
-            || self.registers.cc() & ENTRY_SIZES != ENTRY_SIZES_KNOWN
+        if command.cdw11 & CONTIGUOUS == 0 || self.registers.cc() & ENTRY_SIZES != ENTRY_SIZES_KNOWN
         {
             return Err(Status::INVALID_FIELD);
         }
@@ -152,8 +151,7 @@ impl NvmeWorker {
         if completions == 0 || !known.is_some_and(Option::is_some) {
             return Ok(Err(Status::INVALID_COMPLETION_QUEUE));
         }
-        let Ok(mut queue) = Submissions::new(id, command.prp1, size, completions, &self.mem)
-        else {
+        let Ok(mut queue) = Submissions::new(id, command.prp1, size, completions, &self.mem) else {
             return Ok(Err(Status::INVALID_FIELD));
         };
         self.registers

@@ -492,12 +492,15 @@ impl NvmeWorker {
 
     fn count_refusal(&self, set: &'static str, command: &Command, status: Status) {
         self.counters.refused.count();
-        let dwords = [command.namespace, command.cdw10, command.cdw11, command.cdw12];
+        let dwords = [
+            command.namespace,
+            command.cdw10,
+            command.cdw11,
+            command.cdw12,
+        ];
         let status = status.0;
         let details = format_args!("status {status:#06x}, dwords 1 and 10 to 12 {dwords:08x?}");
-        self.counters
-            .refusals
-            .report(set, command.opcode, details);
+        self.counters.refusals.report(set, command.opcode, details);
     }
 
     /// Posts a completion into its reserved entry. After the last command of a queue that is being

@@ -16,9 +16,7 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use super::adapter::{Adapter, AdapterState, Shared};
 use super::interrupt::Interrupt;
-use super::layout::{
-    Abort, ControllerPage, ReadConfig, ResetDevice, SetupMessages, SetupRings,
-};
+use super::layout::{Abort, ControllerPage, ReadConfig, ResetDevice, SetupMessages, SetupRings};
 use super::request::{CHECK_CONDITION, HostStatus};
 use super::rings::RingError;
 use crate::config::ScsiAddress;
@@ -290,10 +288,12 @@ impl Pvscsi {
             self.resets.count();
         }
         match command {
-            SET_UP_RINGS => self.delegate(move |it| report(it.set_up_rings(view(data.as_bytes())), SUCCEEDED)),
-            SET_UP_MESSAGES => {
-                self.delegate(move |it| report(it.set_up_messages(view(data.as_bytes())), HAS_MESSAGES))
+            SET_UP_RINGS => {
+                self.delegate(move |it| report(it.set_up_rings(view(data.as_bytes())), SUCCEEDED))
             }
+            SET_UP_MESSAGES => self.delegate(move |it| {
+                report(it.set_up_messages(view(data.as_bytes())), HAS_MESSAGES)
+            }),
             RESET_ADAPTER => self.reset_adapter(),
             RESET_BUS => self.delegate(|it| status(it.reset_targets(None))),
             RESET_DEVICE => {
@@ -355,11 +355,15 @@ impl Pvscsi {
         let wanted = (command.address_type.get(), command.number.get());
         let is_known = wanted == (CONTROLLER_ADDRESS, CONTROLLER_PAGE);
         let bytes = if is_known {
-            page.header.words.set(size_of::<ControllerPage>() as u16 / 4);
+            page.header
+                .words
+                .set(size_of::<ControllerPage>() as u16 / 4);
             page.phys.set(ScsiAddress::TARGETS.into());
             page.as_bytes()
         } else {
-            page.header.host_status.set(HostStatus::InvalidParameter as u16);
+            page.header
+                .host_status
+                .set(HostStatus::InvalidParameter as u16);
             page.header.scsi_status.set(CHECK_CONDITION);
             page.header.as_bytes()
         };

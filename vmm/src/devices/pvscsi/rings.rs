@@ -65,7 +65,9 @@ impl<const ENTRY: usize> Ring<ENTRY> {
         if !(1..=pages.len()).contains(&(count as usize)) {
             return Err(RingError::Setup);
         }
-        let pages = pages[..1_usize << count.ilog2()].iter().map(|page| page.get());
+        let pages = pages[..1_usize << count.ilog2()]
+            .iter()
+            .map(|page| page.get());
         let ring = Self {
             pages: pages.collect(),
             next: 0,

@@ -255,7 +255,10 @@ impl Active {
         let mut events = locked(&self.events);
         *events = *events & !cleared | raised;
         // As for a queue's status.
-        let _ = mem.write_obj(*events, at(self.setup.shared, offset_of!(SharedArea, events)));
+        let _ = mem.write_obj(
+            *events,
+            at(self.setup.shared, offset_of!(SharedArea, events)),
+        );
     }
 
     pub(super) fn events(&self) -> u32 {

@@ -32,11 +32,7 @@ impl Process {
         }
         self.guest_disks.close();
         let mut target = std::mem::replace(&mut self.move_target, files).into_iter();
-        // Fake volumes are empty files, which cannot be mirrored.
-        let head = self.move_target.first().map(File::metadata).transpose()?;
-        let is_empty = head.is_none_or(|it| it.is_file() && it.len() == 0);
         match step {
-            MoveStep::Start { .. } | MoveStep::StartFlattened { .. } if is_empty => {}
             MoveStep::Start { .. }
             | MoveStep::StartFlattened { .. }
             | MoveStep::StartRekeyed { .. } => {

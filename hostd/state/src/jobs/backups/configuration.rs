@@ -5,7 +5,7 @@ use api::ids::{HostId, TaskId};
 use api::pools::PoolKind;
 use api::units::Millis;
 
-use super::{jobs, targets};
+use super::{displacement, jobs, targets};
 use crate::records::backups::calendar::INTERVAL_MINUTES_MAX;
 use crate::records::backups::{ConfigurationSchedule, Job, Work};
 use crate::records::volumes::moves::MoveStage;
@@ -83,12 +83,14 @@ pub(super) fn run(
     if status.target.replace(target) != Some(target) {
         (status.snapshots, status.saved_at, created_at) = (Vec::new(), None, step.at);
     }
+    let spared_until = displacement::spare_configurations(step)?;
     let outcome = jobs::submit(step, Job::new(task, host, target, Work::Configuration))?;
     step.state.backups.configuration = Some(ConfigurationSchedule {
         status,
         passphrase,
         started_at: step.at,
         created_at,
+        spared_until,
     });
     Ok(outcome)
 }

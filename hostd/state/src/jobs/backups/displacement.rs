@@ -1,10 +1,16 @@
 //! Keeps a caller without the action `destroy` from making a schedule delete its backups early.
 
+use std::collections::BTreeMap;
+
 use api::backup_schedules::BackupRetention;
+use api::units::Millis;
 
 use crate::records::backups::{BackupRecord, ScheduleRecord, calendar};
 use crate::records::{Refused, State};
 use crate::transitions::{Step, backups};
+
+/// How many more configuration backups than `keep` can be spared at a time.
+const EXTRA_CONFIGURATIONS_MAX: usize = 100;
 
 /// Refuses a retention that keeps fewer backups by any rule.
 pub(super) fn check_retention(
@@ -50,6 +56,29 @@ pub(super) fn spare_all(step: &mut Step<'_>, schedule: &ScheduleRecord) {
     for id in Vec::from_iter(new.map(|it| it.id)) {
         backups::spare(step, id, span_ms);
     }
+}
+
+/// Like [`spare_all`], for a request that backs up the configuration. Returns the new deadlines.
+pub(super) fn spare_configurations(step: &Step<'_>) -> Result<BTreeMap<String, Millis>, Refused> {
+    let Some(schedule) = step.state.configuration_schedule() else {
+        return Ok(BTreeMap::new());
+    };
+    let (status, mut spared) = (&schedule.status, schedule.spared_until.clone());
+    spared.retain(|snapshot, _| status.snapshots.contains(snapshot));
+    if step.restrictions.no_destroy {
+        let span_ms = u64::from(status.interval_minutes) * 60_000 * u64::from(status.keep);
+        let until = backups::spare_deadline(step, span_ms);
+        for snapshot in &status.snapshots {
+            spared.entry(snapshot.clone()).or_insert(until);
+        }
+        let active = spared.values().filter(|it| step.state.steady_time() < **it);
+        if active.count() > usize::from(status.keep) + EXTRA_CONFIGURATIONS_MAX {
+            step.may_destroy(format!(
+                "adding to {EXTRA_CONFIGURATIONS_MAX} extra configuration backups"
+            ))?;
+        }
+    }
+    Ok(spared)
 }
 
 fn stored<'a>(

@@ -7,10 +7,11 @@ use api::projects::ObjectKind;
 
 use super::{FoundBackup, free_name, references};
 use crate::records::backups::{BackupRecord, Remembered};
+use crate::records::sites::ReplicaRecord;
 use crate::records::table::Owned;
 use crate::records::{Feature, State};
 use crate::transitions::Step;
-use crate::transitions::backups::trim;
+use crate::transitions::backups::{change, trim};
 
 /// Moves the backups that the catalog had before their VM existed.
 pub(crate) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId) {
@@ -31,6 +32,45 @@ pub(crate) fn move_to_project(step: &mut Step<'_>, vm: VmId, project: ProjectId)
             entries.put(entry);
         }
     });
+}
+
+/// Remembers the former ID of a VM that stays at this site after its replication has ended.
+pub(crate) fn replication_ended(step: &mut Step<'_>, replica: &ReplicaRecord) {
+    let state = &mut *step.state;
+    if replica.is_owner() && !replica.is_home() && state.has(Feature::FormerIds) {
+        let moved = &mut state.backups.moved_vms;
+        (moved.entry(replica.vm)).or_insert((replica.key, replica.role_since));
+        moved.retain(|id, _| state.vms.get(id.0).is_some());
+        link_moved(step);
+    }
+}
+
+/// Gives each VM that has moved here the imported backups from its former site.
+///
+/// That site chose the ID, so the ID must not be one of this cluster's, and the SMBIOS UUID must
+/// match too. A backup from after the move is of the copy that stayed behind.
+pub(super) fn link_moved(step: &mut Step<'_>) {
+    for (id, (former, moved_at)) in step.state.backups.moved_vms.clone() {
+        let state = &*step.state;
+        let is_foreign = state.vm(former).is_none() && !state.may_return(former.0);
+        let Some(vm) = state.live_vm(id).filter(|_| is_foreign) else {
+            continue;
+        };
+        let own = state.live_backups().filter(|it| {
+            (it.vm == former && it.created_at <= moved_at)
+                && state.site_of_target(it.target).is_none()
+                && (it.stored.as_ref()).is_some_and(|stored| {
+                    stored.stats.is_none() && stored.contents.config.uuid == Some(vm.uuid())
+                })
+        });
+        let (own, project) = (Vec::from_iter(own.map(|it| it.id)), state.vms.project(id.0));
+        for backup in &own {
+            change(step, *backup, |it| it.vm = id);
+        }
+        if !own.is_empty() {
+            move_to_project(step, id, project);
+        }
+    }
 }
 
 /// Records what the repository does not know about the backups of a target that is being removed.

@@ -102,10 +102,14 @@ pub(super) fn apply(
             targets::change(step, job.target, |target| target.notes = *notes);
             Ok(())
         }
-        JobReport::Found(found) => found.iter().try_for_each(|found| {
-            let project = history::project(step.state, found);
-            step.within(project, |step| catalog::import(step, job.target, found))
-        }),
+        JobReport::Found(found) => {
+            let imported = found.iter().try_for_each(|found| {
+                let project = history::project(step.state, found);
+                step.within(project, |step| catalog::import(step, job.target, found))
+            });
+            history::link_moved(step);
+            imported
+        }
         JobReport::Restored { seeds, firmware } => step
             .atomically(|step| restore::commit(step, &job, seeds, firmware))
             .map(|()| schedules::rejoin(step, &job)),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use api::backups::BACKUPS_MAX;
 use api::ids::{BackupId, BackupTargetId, HostId, SiteId, TaskId, VmId, VolumeId};
-use api::sites::ReplicaRole;
+use api::sites::{KEEP_POINTS_MAX, ReplicaRole};
 use api::units::Millis;
 use uuid::Uuid;
 
@@ -154,14 +154,17 @@ pub(super) fn accept(
         step.state.backups.catalog.put(entry);
     });
     let received_steady = steady_time(step.state);
+    let stores_schedule = step.state.has(Feature::Trash);
     parking::save_standby(step, vm);
     change_replica(step, vm, |it| {
+        let schedule = stores_schedule.then_some((it.rpo_minutes, it.keep_points));
         it.receiving.points.push(PointRecord {
             backup,
             status,
             received_at,
             received_steady,
             contents_bytes,
+            schedule,
             is_earlier: false,
         });
         it.condition
@@ -495,10 +498,38 @@ fn retained(state: &State, replica: &ReplicaRecord, lock_ms: u64, now: Millis) -
             let age_ms = age_ms(next.received_steady.unwrap_or(next.received_at));
             age_ms < lock_ms && (begins_hour || precedes_gap || age_ms < HOUR_MS)
         });
+    let has_lock = lock_ms > 0 && state.has(Feature::Trash);
     let newest = points.last().map(|it| it.backup);
     let named = [newest, receiving.applied, receiving.wanted];
     (intact(state, points).take(replica.keep_points as usize))
         .chain(locked.map(|(point, _)| point.backup))
+        .chain(scheduled(state, replica, now).filter(|_| has_lock))
         .chain(named.into_iter().flatten())
         .collect()
+}
+
+/// The points that the schedule would still keep, with the settings under which they arrived.
+///
+/// This site does not know who caused a point or changed a setting. A point that arrives less than
+/// half an objective after a scheduled one is therefore an extra, and displaces only other extras.
+fn scheduled(
+    state: &State,
+    replica: &ReplicaRecord,
+    now_ms: u64,
+) -> impl Iterator<Item = BackupId> {
+    let mut last_ms: Option<u64> = None;
+    let kept = replica.receiving.points.iter().filter(move |point| {
+        let (rpo_minutes, count) =
+            (point.schedule).unwrap_or((replica.rpo_minutes, replica.keep_points));
+        let rpo_ms = u64::from(rpo_minutes) * 60_000;
+        let at_ms = point.received_steady.unwrap_or(point.received_at).0;
+        let is_extra = last_ms.is_some_and(|it| at_ms.abs_diff(it) < rpo_ms / 2);
+        if is_extra || !(state.backup(point.backup)).is_some_and(BackupRecord::is_intact) {
+            return false;
+        }
+        last_ms = Some(at_ms);
+        // A source sends a point after four fifths of the objective.
+        now_ms.saturating_sub(at_ms) < rpo_ms / 5 * 4 * u64::from(count)
+    });
+    kept.map(|it| it.backup).take(2 * KEEP_POINTS_MAX as usize)
 }

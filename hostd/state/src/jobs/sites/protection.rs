@@ -6,6 +6,7 @@ use api::sites::{KEEP_POINTS_DEFAULT, RPO_MINUTES_DEFAULT, ReplicaRole, ReplicaS
 
 use super::exchange::paired;
 use super::{change_replica, fresh_id, points, sending, update_vm};
+use crate::jobs::backups::history;
 use crate::records::sites::{ReplicaRecord, SiteRecord, replicas_of};
 use crate::records::{Outcome, Refused, State};
 use crate::rules::sites::{due_site, has_group, is_full, protection_rule};
@@ -76,7 +77,7 @@ pub(super) fn remove(step: &mut Step<'_>, vm: VmId) -> Option<ReplicaRecord> {
     sending::forget_parent(step, vm);
     let replica = step.state.sites.replicas.remove(&vm);
     update_vm(step, vm);
-    replica
+    replica.inspect(|it| history::replication_ended(step, it))
 }
 
 pub(super) fn release(

@@ -47,7 +47,7 @@ pub enum TrashChange {
         /// Fresh MAC addresses, one for each NIC, for those whose own is taken.
         macs: Vec<String>,
     },
-    /// Deletes entries for good.
+    /// Deletes entries permanently.
     Purge {
         /// The entries.
         ids: Vec<Uuid>,

@@ -32,7 +32,7 @@ const ORDER: [ObjectKind; 4] = [
     ObjectKind::Image,
 ];
 
-/// Deletes entries for good, with what was deleted with them. The caller checks the right.
+/// Deletes entries permanently, with what was deleted with them. The caller checks the right.
 pub(crate) fn purge(
     step: &mut Step<'_>,
     ids: &[Uuid],

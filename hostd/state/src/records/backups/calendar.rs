@@ -151,6 +151,14 @@ pub(crate) fn stamp(at: Millis) -> String {
     format!("{year:04}{month:02}{day:02}-{hour:02}{minute:02}{second:02}")
 }
 
+/// `YYYY-MM-DD HH:MM UTC`, for messages.
+pub(crate) fn utc_text(at: Millis) -> String {
+    let minutes = minutes(at);
+    let (year, month, day) = date(minutes / DAY_MINUTES);
+    let (hour, minute) = (minutes / 60 % 24, minutes % 60);
+    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
+}
+
 /// The Gregorian year, month and day of a day since the epoch.
 fn date(day: i64) -> (i64, i64, i64) {
     const DAYS_PER_400_YEARS: i64 = 146_097;

@@ -355,14 +355,6 @@ impl State {
         started.map(|it| (it.0, it.1)).collect()
     }
 
-    /// A backup whose test has run out of time. A clock that has jumped back also ends the test.
-    pub fn overdue_boot_test(&self, now: Millis) -> Option<BackupId> {
-        let is_overdue = |(_, seconds, run): &(BackupId, u32, &Run)| {
-            (run.started_at).is_some_and(|at| now.0.abs_diff(at.0) >= u64::from(*seconds) * 1000)
-        };
-        self.running_boot_tests().find(is_overdue).map(|it| it.0)
-    }
-
     /// The job that restores a single disk to this volume.
     pub(crate) fn disk_restore_to(&self, volume: VolumeId) -> Option<(&Job, &DiskRestore)> {
         self.backup_jobs().find_map(|job| match &job.work {

@@ -50,6 +50,10 @@ pub(crate) struct Tables {
     /// The VMs that no longer exist, but have backups.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) former_vms: BTreeMap<VmId, FormerVm>,
+    /// The VMs that have moved here from another site, each with its ID there and the time by which
+    /// it ran here.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) moved_vms: BTreeMap<VmId, (VmId, Millis)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) configuration: Option<ConfigurationSchedule>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -78,7 +82,7 @@ pub struct BackupRecord {
     pub name: Name,
     /// The target.
     pub target: BackupTargetId,
-    /// The VM, which may no longer exist.
+    /// The VM, which may no longer exist. The contents can have the VM's ID at a former site.
     pub vm: VmId,
     /// The VM's name at the time of the backup.
     pub vm_name: Name,

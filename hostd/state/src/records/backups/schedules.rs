@@ -1,5 +1,7 @@
 //! The schedules of VM backups and of configuration backups.
 
+use std::collections::BTreeMap;
+
 use api::backup_schedules::{BackupScheduleSpec, BackupScope};
 use api::condition::Condition;
 use api::configuration_backups::ConfigurationBackup;
@@ -89,9 +91,19 @@ pub struct ConfigurationSchedule {
     pub started_at: Millis,
     /// When the target was chosen.
     pub created_at: Millis,
+    /// The steady time before which retention does not delete a snapshot.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub spared_until: BTreeMap<String, Millis>,
 }
 
 impl ConfigurationSchedule {
+    /// The snapshots to delete at the steady time `now`. `stored` lists the oldest first.
+    pub fn surplus(&self, stored: &[String], now: Millis) -> Vec<String> {
+        let older = stored.iter().rev().skip(self.status.keep.into()).rev();
+        let due = older.filter(|it| self.spared_until.get(*it).is_none_or(|at| *at <= now));
+        due.cloned().collect()
+    }
+
     /// Whether each backup replaces an older one.
     pub(crate) fn is_rotating(&self) -> bool {
         self.status.snapshots.len() >= usize::from(self.status.keep)

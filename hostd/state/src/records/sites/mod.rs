@@ -330,6 +330,10 @@ pub struct PointRecord {
     pub received_steady: Option<Millis>,
     /// The size of the VM's description in the catalog entry.
     pub contents_bytes: usize,
+    /// The objective in minutes, and the number of points to keep, when the point arrived. Absent
+    /// below level 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) schedule: Option<(u32, u32)>,
     /// The VM has run at this site since, so the point is applied only on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_earlier: bool,

@@ -326,6 +326,8 @@ pub(crate) enum Undo {
         point: u32,
         /// The number of an older one, which makes room when the operation has succeeded.
         evicts: Option<u32>,
+        /// The lifetime of the point.
+        hours: u32,
     },
     /// No undo point can be taken, for this reason.
     Impossible(String),

@@ -98,10 +98,10 @@ activities! {
 
 impl Activity {
     /// The error about the objects with these names, in the rule's wording if it has its own.
-    pub(crate) fn refusal(self, rule: Option<&Rule>, names: &[&str]) -> Refused {
+    pub fn refusal(self, rule: Option<&Rule>, names: &[&str]) -> Refused {
         let (code, message, hint) = Self::ERRORS[self as usize];
-        let (code, message) = rule.and_then(|it| it.error).unwrap_or((code, message));
-        let parts = message.split("{}").zip([""].iter().chain(names));
+        let (code, template) = rule.and_then(|it| it.error).unwrap_or((code, message));
+        let parts = template.split("{}").zip([""].iter().chain(names));
         let message: String = parts.flat_map(|(text, name)| [*name, text]).collect();
         Refused::new(code, message, rule.and_then(|it| it.hint).unwrap_or(hint))
     }

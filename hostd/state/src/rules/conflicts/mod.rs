@@ -83,16 +83,6 @@ impl Operation {
             .filter(move |(it, _)| !std::mem::replace(&mut is_decided[*it as usize], true))
     }
 
-    /// The activity during which the table refuses the operation with this error, if any.
-    pub fn explains(self, level: u32, code: ErrorCode, message: &str) -> Option<Activity> {
-        self.cells(level).find_map(|(activity, rule)| {
-            let names: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
-            let refused = activity.refusal(Some(rule), &names);
-            let is_same = refused.code == code && refused.message == message;
-            (is_same && rule.verdict == Verdict::Refused).then_some(activity)
-        })
-    }
-
     fn check(
         self,
         state: &State,

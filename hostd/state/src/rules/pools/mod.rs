@@ -83,9 +83,8 @@ impl State {
     pub(crate) fn pool_status(&self, pool: &PoolRecord) -> Option<PoolStatus> {
         let mut status = pool.status.clone()?;
         let mut warnings = Vec::from_iter(status.warning.take());
-        let lacks_reservations = pool.datastore.as_ref().is_some_and(|it| !it.reservations);
-        if lacks_reservations && !warnings.iter().any(|it| it.contains("reservations")) {
-            let warning = "a LUN does not support persistent reservations, so the pool's VMs do \
+        if pool.datastore.as_ref().is_some_and(|it| !it.reservations) {
+            let warning = "a LUN has no usable persistent reservations, so the pool's VMs do \
                            not fail over automatically";
             warnings.push(warning.to_owned());
         }

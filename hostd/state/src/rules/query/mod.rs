@@ -17,6 +17,7 @@ use api::volumes::Volume;
 
 use crate::records::hosts::{Applicant, Creator, JoinTokenRecord};
 use crate::records::images::ImageCopy;
+use crate::records::reason::former_pool;
 use crate::records::space::Storage;
 use crate::records::users::{TokenRecord, UserRecord};
 use crate::records::{
@@ -71,7 +72,8 @@ impl State {
                 .or_else(|| self.vm_condition(vm))
                 .or_else(|| vm.frozen_condition())
                 .or_else(|| vm.tools_condition())
-                .or_else(|| dropped_frames::condition(self, vm)),
+                .or_else(|| dropped_frames::condition(self, vm))
+                .map(|it| self.with_trash_note(vm.id.0, it)),
             remedy: None,
             can: Vec::new(),
             migration_task: vm.migrations.active.map(|active| active.task),
@@ -185,7 +187,8 @@ impl State {
             condition: (volume.condition.clone())
                 .or_else(|| self.creation_key_condition(volume))
                 .or_else(|| volume.on_demand.as_ref()?.problem.clone())
-                .or_else(|| self.move_awaits_key(volume)),
+                .or_else(|| self.move_awaits_key(volume))
+                .map(|it| self.with_trash_note(volume.id.0, it)),
             copy: volume.copy_view(),
             created_at: volume.created_at,
             revision: volume.revision,
@@ -226,6 +229,7 @@ impl State {
             trash_bytes: self.trash_bytes_in(Storage::Pool(pool.id)),
             separate_vm_states: u32::try_from(separate.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),
+            former_id: (pool.condition.as_ref()).and_then(|it| former_pool(&it.cause)),
             created_at: pool.created_at,
             revision: pool.revision,
             limits: pool.limits,

@@ -10,6 +10,7 @@ use api::vms::RTC_OFFSET_MAX_SECONDS;
 use api::volumes::VolumePhase;
 
 use super::spec;
+use crate::records::backups::calendar::utc_text;
 use crate::records::backups::contents::{TIME_MAX, is_instance_id};
 use crate::records::vms::snapshots::{SnapshotAct, SnapshotRecord, Snapshots};
 use crate::records::{Feature, Gather, Refused, State, VmRecord};
@@ -79,15 +80,26 @@ impl Snapshots {
     }
 }
 
+impl SnapshotRecord {
+    /// Begins the hint for an operation that this undo point blocks.
+    pub(crate) fn expiry_hint(&self) -> String {
+        let date = (self.lifetime.expiry).map(|it| format!(" at {}", utc_text(it.date)));
+        let (name, date) = (&self.name, date.unwrap_or_default());
+        format!("wait until undo point `{name}` expires{date}")
+    }
+}
+
 impl VmRecord {
     /// Refuses if a snapshot includes the volume.
     pub(crate) fn not_in_snapshots(&self, volume: VolumeId) -> Result<(), Refused> {
-        if let Some(point) = self.undo_point_of(volume)
-            && !self.has_ordinary_snapshot_of(volume)
-        {
+        if let Some(point) = self.undo_point_of(volume) {
             let (name, vm) = (&point.name, &self.name);
             let message = format!("undo point `{name}` of VM `{vm}` includes that disk");
-            return Err(Refused::in_use(message, self.how_to_pass(point)));
+            let mut hint = self.how_to_pass(point);
+            if self.has_ordinary_snapshot_of(volume) {
+                hint += "; also delete the VM's snapshots that include the disk";
+            }
+            return Err(Refused::in_use(message, hint));
         }
         let found = self.snapshots.taken.iter().find(|it| it.includes(volume));
         match found.map(|it| &it.name) {
@@ -111,9 +123,11 @@ impl VmRecord {
     /// The hint for an operation that an undo point blocks.
     pub(crate) fn how_to_pass(&self, point: &SnapshotRecord) -> String {
         format!(
-            "wait until undo point `{0}` expires, or delete it with `lqx vm snapshot delete {1} \
-             {0}`, which requires the `destroy` action",
-            point.name, self.name
+            "{}, or delete it with `lqx vm snapshot delete {} {}`, which requires the `destroy` \
+             action",
+            point.expiry_hint(),
+            self.name,
+            point.name
         )
     }
 

@@ -293,12 +293,18 @@ pub fn lost_with(state: &State, host: HostId) -> Vec<String> {
     names(state, losses(state, host), |_| true)
 }
 
+/// Like [`lost_with`], if the host's images are copied to another host first.
+pub fn lost_without_images(state: &State, host: HostId) -> Vec<String> {
+    let is_no_image = |id| state.image(api::ids::ImageId(id)).is_none();
+    names(state, losses(state, host), is_no_image)
+}
+
 fn names(state: &State, things: Vec<(Uuid, String)>, counts: impl Fn(Uuid) -> bool) -> Vec<String> {
     let counted = things.into_iter().filter(|it| counts(it.0));
     Vec::from_iter(counted.map(|(id, name)| name + state.trash_label(id)))
 }
 
-fn losses(state: &State, host: HostId) -> Vec<(Uuid, String)> {
+pub(crate) fn losses(state: &State, host: HostId) -> Vec<(Uuid, String)> {
     let mut lost = things(state, host, |vm| !state.outlives_its_host(vm));
     let vms = state
         .vms()
@@ -346,6 +352,19 @@ pub(crate) fn hand_over_images(step: &mut Step<'_>, id: HostId) -> Result<Outcom
     let heir = heir(step.state, id).ok_or_else(|| Refused::not_found("host", "any"))?;
     images::want_on(step, heir, ready);
     Ok(Outcome::object(id.0))
+}
+
+/// For a dry run: leaves the images of a reachable host as [`hand_over_images`] would in the end.
+pub(crate) fn assume_handed_over(step: &mut Step<'_>, id: HostId) {
+    let state = &*step.state;
+    let Some(heir) = heir(state, id).filter(|_| state.host(id).is_some_and(|it| it.is_up())) else {
+        return;
+    };
+    let ready = sole_images(state, id).filter(|it| it.phase == api::images::ImagePhase::Ready);
+    for mut image in Vec::from_iter(ready.cloned()) {
+        image.copies.insert(heir, ImageCopy::Ready);
+        step.put_image(image);
+    }
 }
 
 /// Takes a host out of the cluster, or sends one away that waits. What is on a host that answers is not given up; with

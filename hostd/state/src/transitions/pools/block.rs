@@ -16,13 +16,6 @@ use crate::records::{Feature, Order, PoolRecord, Refused, State};
 use crate::transitions::images::superseded;
 use crate::transitions::{Step, everywhere};
 
-impl State {
-    /// Whether the volumes of a pool are block devices. Use [`Self::pool_properties`] in new code.
-    pub fn is_block_pool(&self, pool: Option<PoolId>) -> bool {
-        self.pool_properties(pool).medium == Medium::BlockDevices
-    }
-}
-
 /// Checks a value that becomes a program argument or part of a configuration file.
 pub(super) fn word(what: &str, value: &str, punctuation: &str) -> Result<(), Refused> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);

@@ -148,6 +148,13 @@ impl Step<'_> {
             .as_deref()
             .and_then(class_of)
             .unwrap_or(error.code);
+        // A job repeats the error of its child, which has the note already.
+        if error.reason.as_deref() == Some(FaultCode::NoSpace.as_str())
+            && !self.state.jobs.contains_key(&id)
+            && let Some(task) = self.state.task(id)
+        {
+            error.message += &self.state.trash_note_for(task.object);
+        }
         self.task_end(id, TaskPhase::Failed { error });
     }
 

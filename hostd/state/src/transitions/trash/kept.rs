@@ -64,10 +64,14 @@ fn mergeable(step: &Step<'_>, id: VmId) -> Result<VmRecord, Refused> {
         it.is_undo_point() && !it.deleting && !has_expired
     });
     if let Some(point) = point {
-        step.may_destroy(format_args!(
+        let allowed = step.may_destroy(format_args!(
             "the volume is held by VM `{}` in the trash; deleting its undo point `{}`",
             vm.name, point.name
-        ))?;
+        ));
+        allowed.map_err(|refused| {
+            let hint = format!("{}, or {}", point.expiry_hint(), refused.hint);
+            Refused::new(refused.code, refused.message, hint)
+        })?;
     }
     Ok(vm)
 }

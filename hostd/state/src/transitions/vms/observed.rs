@@ -1,4 +1,4 @@
-//! What a VM's host reports.
+//! Applies the reports of a VM's host to the VM's record and tasks.
 
 use api::condition::Condition;
 use api::events::{ChangeOp, Noun};
@@ -12,8 +12,7 @@ use api::{ApiError, ErrorCode, FaultCode};
 
 use super::life::get;
 use super::{apply, guestinfo, leaving, order, plug, removal, windows};
-use crate::records::vms::{DroppedFrames, GuestCrash};
-use crate::records::vms::{StopMode, Want};
+use crate::records::vms::{DroppedFrames, GuestCrash, StopMode, Want};
 use crate::records::{Fault, Outcome, Problem, Reason, Refused, VmRecord, VmReport};
 use crate::rules::conflicts::Operation;
 use crate::rules::vms::{failover, hardware, pci_slots};
@@ -21,12 +20,12 @@ use crate::rules::{can, shutdown};
 use crate::transitions::images::not_wanted_gone;
 use crate::transitions::{Step, maintenance};
 
-/// More automatic restarts than this within [`CRASH_WINDOW`]: it stays down.
+/// The most automatic restarts within [`CRASH_WINDOW`]. After that, the VM remains stopped.
 pub const CRASHES_MAX: u32 = 5;
 /// The time in which crashes are counted together.
 pub const CRASH_WINDOW: Millis = Millis(10 * 60 * 1000);
 
-/// A report about one generation. An older generation's, or one that cannot be true any more, is void.
+/// Applies a report about one generation of a VM. An outdated report is ignored.
 pub(crate) fn observed(
     step: &mut Step<'_>,
     id: VmId,
@@ -34,40 +33,103 @@ pub(crate) fn observed(
     report: &VmReport,
 ) -> Result<Outcome, Refused> {
     let mut vm = get(step, id)?;
-    let void = Ok(Outcome::object(id.0));
-    if generation < vm.generation {
-        return void;
-    }
     if generation > vm.generation {
         return Err(Refused::invalid(
             format!("VM `{}` never had generation {generation}", vm.name),
             "report the assigned generation",
         ));
     }
-    if !vm.is_up() || vm.want() == Want::Nothing {
-        return void;
+    let is_current = generation == vm.generation && vm.is_up() && vm.want() != Want::Nothing;
+    if is_current && record(step, &mut vm, report) {
+        step.put_vm(vm);
     }
+    Ok(Outcome::object(id.0))
+}
+
+/// Applies a report to the record. Returns whether the record must be stored.
+fn record(step: &mut Step<'_>, vm: &mut VmRecord, report: &VmReport) -> bool {
+    let has_vcpus = matches!(vm.phase, VmPhase::Running | VmPhase::Paused);
+    match report {
+        VmReport::Running
+        | VmReport::Paused
+        | VmReport::Ended(_)
+        | VmReport::LocksLost
+        | VmReport::LaunchFailed(_)
+        | VmReport::Waits(_)
+        | VmReport::NotSuspended(_)
+        | VmReport::ShutdownIgnored { .. } => return lifecycle(step, vm, report),
+        VmReport::Panicked
+        | VmReport::TpmFailed { .. }
+        | VmReport::FolderFailed { .. }
+        | VmReport::NoRoom
+        | VmReport::DiskFails { .. }
+        | VmReport::RoomFound
+        | VmReport::GuestHangs
+        | VmReport::GuestGoesOn => return health(step, vm, report),
+        VmReport::GuestCrashed { .. }
+        | VmReport::DeviceStopped { .. }
+        | VmReport::DevicesRecovered => return incident(vm, report, step.at),
+        VmReport::AgentAnswered if has_vcpus && vm.agent != Some(vm.generation) => {
+            vm.agent = Some(vm.generation);
+        }
+        VmReport::Devices(devices) if has_vcpus => {
+            pci_slots::observed(vm, devices);
+        }
+        VmReport::RtcOffset(seconds) => return hardware::rtc_observed(vm, *seconds),
+        VmReport::Ejected { drive, image } => {
+            let cdrom = vm.cdroms.get_mut(usize::from(*drive));
+            // A user may have inserted another disc since.
+            let Some(old) = cdrom.and_then(|it| it.image.take_if(|it| it == image)) else {
+                return false;
+            };
+            vm.change_pending_medium((*drive).into(), Some(old), None);
+        }
+        VmReport::FramesDropped(drops) => {
+            if (vm.dropped_frames.as_ref()).is_some_and(|it| it.drops == *drops) {
+                return false;
+            }
+            let (drops, since) = (drops.clone(), step.at);
+            vm.dropped_frames = Some(Box::new(DroppedFrames { drops, since }));
+        }
+        VmReport::FramesPass => vm.dropped_frames = None,
+        VmReport::MayBeFrozen(may_be) if *may_be != vm.frozen_since.is_some() => {
+            vm.frozen_since = may_be.then_some(step.at);
+        }
+        VmReport::WindowsNamed | VmReport::AnswerFileRemoved => {
+            return windows::observed(vm, report).is_some();
+        }
+        VmReport::GuestinfoErased { version, keys } => return guestinfo::erase(vm, *version, keys),
+        VmReport::Starting
+        | VmReport::AgentAnswered
+        | VmReport::Devices(_)
+        | VmReport::MayBeFrozen(_) => return false,
+    }
+    true
+}
+
+/// Records the start, pause or exit of the process. Returns whether the report applies.
+fn lifecycle(step: &mut Step<'_>, vm: &mut VmRecord, report: &VmReport) -> bool {
     match (vm.phase, report) {
         (VmPhase::Starting | VmPhase::Paused, VmReport::Running) => {
             vm.phase = VmPhase::Running;
-            came_up(step, &mut vm);
+            came_up(step, vm);
         }
         (VmPhase::Starting | VmPhase::Running, VmReport::Paused) => {
             vm.phase = VmPhase::Paused;
-            came_up(step, &mut vm);
+            came_up(step, vm);
         }
-        // Its host is back, and it with it.
+        // The VM's host is reachable again.
         (VmPhase::Running, VmReport::Running) | (VmPhase::Paused, VmReport::Paused)
             if vm.is_stranded() =>
         {
             vm.condition = None;
         }
-        // It was ended for that.
+        // The process was killed because the guest hung.
         (_, VmReport::Ended(VmExit::Stopped)) if vm.is_given_up() => {
-            ended(step, &mut vm, &VmExit::GuestHang);
+            ended(step, vm, &VmExit::GuestHang);
         }
         (VmPhase::Running | VmPhase::Paused, VmReport::LocksLost) => {
-            let is_fenced = step.state.is_fenced_off(&vm);
+            let is_fenced = step.state.is_fenced_off(vm);
             let fault = Fault {
                 code: FaultCode::LocksLost,
                 cause: if is_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned(),
@@ -78,7 +140,6 @@ pub(crate) fn observed(
             (vm.phase, vm.stop) = (VmPhase::Stopping, Some(StopMode::Kill));
             vm.restart_after_stop = true;
         }
-        (_, VmReport::LocksLost) => return void,
         (VmPhase::Stopping, VmReport::Ended(_))
             if vm
                 .condition
@@ -88,24 +149,41 @@ pub(crate) fn observed(
             let was_fenced =
                 vm.condition.as_ref().and_then(Problem::reason) == Some(Reason::HostFenced);
             let message = if was_fenced { FENCED } else { LOCKS_EXPIRED }.to_owned();
-            ended(step, &mut vm, &VmExit::VmmError { message });
+            ended(step, vm, &VmExit::VmmError { message });
         }
-        (_, VmReport::Ended(exit)) => ended(step, &mut vm, exit),
-        (VmPhase::Starting, VmReport::LaunchFailed(fault)) => failed(step, &mut vm, fault),
+        (_, VmReport::Ended(exit)) => ended(step, vm, exit),
+        (VmPhase::Starting, VmReport::LaunchFailed(fault)) => failed(step, vm, fault),
         (VmPhase::Starting, VmReport::Waits(fault)) => {
-            let why = fault.condition(step.at);
-            let told = vm.condition.as_ref();
-            if told.is_some_and(|told| (&told.code, &told.cause) == (&why.code, &why.cause)) {
-                return void;
+            let new = fault.condition(step.at);
+            let old = vm.condition.as_ref();
+            if old.is_some_and(|old| (&old.code, &old.cause) == (&new.code, &new.cause)) {
+                return false;
             }
-            vm.condition = Some(why);
+            vm.condition = Some(new);
         }
         (VmPhase::Suspending, VmReport::NotSuspended(fault)) => {
             vm.phase = VmPhase::Running;
-            not_suspended(step, &mut vm, fault.error());
-            leaving::not_saved(step, &vm, &fault.cause);
+            not_suspended(step, vm, fault.error());
+            leaving::not_saved(step, vm, &fault.cause);
         }
-        (VmPhase::Stopping, VmReport::LaunchFailed(_)) => came_down(step, &mut vm),
+        (VmPhase::Stopping, VmReport::LaunchFailed(_)) => came_down(step, vm),
+        (_, VmReport::ShutdownIgnored { revision }) => match vm.stop {
+            Some(StopMode::Request {
+                timeout_ms,
+                revision: asked,
+            }) if asked == *revision && vm.phase == VmPhase::Stopping => {
+                keeps_running(step, vm, timeout_ms / 1000);
+            }
+            _ => return false,
+        },
+        _ => return false,
+    }
+    true
+}
+
+/// Sets or clears the condition of a running VM. Returns whether the report applies.
+fn health(step: &Step<'_>, vm: &mut VmRecord, report: &VmReport) -> bool {
+    match (vm.phase, report) {
         (VmPhase::Running | VmPhase::Paused, VmReport::Panicked) => {
             vm.condition =
                 Some(panicked("check the console, then restart the VM").condition(step.at));
@@ -141,7 +219,7 @@ pub(crate) fn observed(
         (VmPhase::Running | VmPhase::Paused, VmReport::DiskFails { cause })
             if vm.accepts_failures() =>
         {
-            let next = match step.state.has_complete_disks(&vm) {
+            let next = match step.state.has_complete_disks(vm) {
                 Ok(()) => {
                     "repair the storage and the VM resumes automatically, or power off the VM"
                 }
@@ -162,75 +240,9 @@ pub(crate) fn observed(
             vm.condition = Some(hung(vm.on_hang).condition(step.at));
         }
         (_, VmReport::GuestGoesOn) if vm.hangs() => vm.condition = None,
-        (VmPhase::Running | VmPhase::Paused, VmReport::AgentAnswered)
-            if vm.agent != Some(generation) =>
-        {
-            vm.agent = Some(generation);
-        }
-        (VmPhase::Running | VmPhase::Paused, VmReport::Devices(devices)) => {
-            pci_slots::observed(&mut vm, devices);
-        }
-        (_, VmReport::Devices(_)) => return void,
-        (_, VmReport::RtcOffset(seconds)) => {
-            if !hardware::rtc_observed(&mut vm, *seconds) {
-                return void;
-            }
-        }
-        (_, VmReport::Ejected { drive, image }) => {
-            let cdrom = vm.cdroms.get_mut(usize::from(*drive));
-            // A user may have inserted another disc since.
-            let Some(old) = cdrom.and_then(|it| it.image.take_if(|it| it == image)) else {
-                return void;
-            };
-            vm.change_pending_medium((*drive).into(), Some(old), None);
-        }
-        (_, VmReport::GuestCrashed { .. } | VmReport::DeviceStopped { .. })
-        | (_, VmReport::DevicesRecovered) => {
-            if !incident(&mut vm, report, step.at) {
-                return void;
-            }
-        }
-        (_, VmReport::FramesDropped(drops)) => {
-            if (vm.dropped_frames.as_ref()).is_some_and(|it| it.drops == *drops) {
-                return void;
-            }
-            let (drops, since) = (drops.clone(), step.at);
-            vm.dropped_frames = Some(Box::new(DroppedFrames { drops, since }));
-        }
-        (_, VmReport::FramesPass) => vm.dropped_frames = None,
-        (_, VmReport::MayBeFrozen(may_be)) => {
-            if *may_be == vm.frozen_since.is_some() {
-                return void;
-            }
-            vm.frozen_since = may_be.then_some(step.at);
-        }
-        (_, VmReport::WindowsNamed | VmReport::AnswerFileRemoved) => {
-            if windows::observed(&mut vm, report).is_none() {
-                return void;
-            }
-        }
-        (_, VmReport::ShutdownIgnored { revision }) => match vm.stop {
-            Some(StopMode::Request {
-                timeout_ms,
-                revision: asked,
-            }) if asked == *revision && vm.phase == VmPhase::Stopping => {
-                keeps_running(step, &mut vm, timeout_ms / 1000);
-            }
-            _ => return void,
-        },
-        (_, VmReport::GuestinfoErased { version, keys }) => {
-            if !guestinfo::erase(&mut vm, *version, keys) {
-                return void;
-            }
-        }
-        (_, VmReport::NoRoom | VmReport::RoomFound | VmReport::AgentAnswered)
-        | (_, VmReport::GuestHangs | VmReport::GuestGoesOn | VmReport::DiskFails { .. })
-        | (_, VmReport::Starting | VmReport::Running | VmReport::Paused | VmReport::Panicked)
-        | (_, VmReport::TpmFailed { .. } | VmReport::FolderFailed { .. } | VmReport::Waits(_))
-        | (_, VmReport::LaunchFailed(_) | VmReport::NotSuspended(_)) => return void,
+        _ => return false,
     }
-    step.put_vm(vm);
-    void
+    true
 }
 
 /// Withdraws a shutdown that the guest has ignored.
@@ -303,14 +315,14 @@ fn panicked(next: &str) -> Fault {
     )
 }
 
-/// Who waited for it to be on disk waits in vain.
+/// Fails the VM's suspend tasks.
 fn not_suspended(step: &mut Step<'_>, vm: &mut VmRecord, error: ApiError) {
     settle(step, vm, |kind| {
         (kind == TaskKind::VmSuspend).then(|| Err(error.clone()))
     });
 }
 
-/// It went down before its state was on disk.
+/// Fails the suspend tasks of a VM that stopped before its state was saved.
 pub(super) fn not_suspended_by_its_end(step: &mut Step<'_>, vm: &mut VmRecord) {
     let error = ApiError::new(
         ErrorCode::WrongPhase,
@@ -320,7 +332,7 @@ pub(super) fn not_suspended_by_its_end(step: &mut Step<'_>, vm: &mut VmRecord) {
     not_suspended(step, vm, error);
 }
 
-/// Its vCPUs exist: who waited for that is told. What it went on from is used up.
+/// Completes the start of a VM, which consumes its saved state.
 fn came_up(step: &mut Step<'_>, vm: &mut VmRecord) {
     vm.condition = None;
     vm.on_disk = None;
@@ -333,7 +345,7 @@ fn came_up(step: &mut Step<'_>, vm: &mut VmRecord) {
     });
 }
 
-/// Its process is gone. What that means depends on what was wanted.
+/// Handles the exit of the VM's process, according to its phase and policies.
 pub(super) fn ended(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     vm.last_exit = Some(exit.clone());
     plug::settle(step, vm);
@@ -346,7 +358,7 @@ pub(super) fn ended(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     not_suspended_by_its_end(step, vm);
     if vm.on_disk.is_some() {
         match exit {
-            // Perhaps before it ran. If not, the state is void, and the next start finds that out.
+            // If the guest has already run, the next start detects that the saved state is invalid.
             VmExit::ProcessDied { .. } | VmExit::VmmError { .. } => {
                 let cause = format!("the VMM process exited: {exit:?}");
                 return not_resumed(step, vm, cause);
@@ -373,7 +385,7 @@ pub(super) fn ended(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     }
 }
 
-/// Its state is on disk, and its process is gone.
+/// Completes a suspend: the state is saved and the process has exited.
 fn suspended(step: &mut Step<'_>, vm: &mut VmRecord) {
     vm.phase = VmPhase::Suspended;
     vm.intent = VmIntent::Stopped;
@@ -391,7 +403,7 @@ fn suspended(step: &mut Step<'_>, vm: &mut VmRecord) {
     }
 }
 
-/// It did not go on from its state, which is as good as before.
+/// Handles a failed resume. The saved state remains valid.
 fn not_resumed(step: &mut Step<'_>, vm: &mut VmRecord, cause: String) {
     if leaving::turned_back(step, vm, &cause) {
         return;
@@ -418,7 +430,7 @@ fn went_down(name: &Name) -> ApiError {
     )
 }
 
-/// It is down and nothing is wrong with that; or it was a reboot, and it comes up again.
+/// Completes an orderly stop, or starts the VM again for a reboot.
 fn came_down(step: &mut Step<'_>, vm: &mut VmRecord) {
     plug::settle(step, vm);
     if vm.restart_after_stop {
@@ -502,7 +514,7 @@ fn crashed(step: &mut Step<'_>, vm: &mut VmRecord, exit: &VmExit) {
     leaving::launch_again(step, vm);
 }
 
-/// It did not come up, or did not stay up.
+/// Records that the VM failed to start or has crashed.
 pub(crate) fn failed(step: &mut Step<'_>, vm: &mut VmRecord, fault: &Fault) {
     if vm.on_disk.is_some() {
         return not_resumed(step, vm, fault.cause.clone());
@@ -519,9 +531,9 @@ pub(crate) fn failed(step: &mut Step<'_>, vm: &mut VmRecord, fault: &Fault) {
     });
 }
 
-/// Its host came up again and it is wanted up: if everything it needs is still there.
+/// Starts a VM after its host has booted, if the preconditions still hold.
 fn back_up(step: &mut Step<'_>, vm: &mut VmRecord) {
-    // Down first, in the tables too: what was promised to it must not speak against it.
+    // Store the VM as stopped first, so that its own reservation does not count against it.
     vm.phase = VmPhase::Stopped;
     vm.intent = VmIntent::Stopped;
     vm.stop = None;
@@ -544,8 +556,8 @@ fn back_up(step: &mut Step<'_>, vm: &mut VmRecord) {
     }
 }
 
-/// All VMs of a host whose kernel started anew: those that were up first, then those with
-/// autostart, so that autostart does not take the memory of what was running. In maintenance the latter wait for its end.
+/// Starts the VMs of a host that has booted. Those that were running go first, so that autostart
+/// cannot take their memory. Autostart waits for the end of maintenance.
 pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
     let of_host = |vm: &&VmRecord| vm.host == host;
     let was_up: Vec<VmId> = step
@@ -555,7 +567,7 @@ pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
         .filter(|vm| vm.is_up())
         .map(|vm| vm.id)
         .collect();
-    // All of them are down before any of them comes up.
+    // Mark all VMs as stopped before starting any.
     let mut wanted = Vec::new();
     for id in was_up {
         let Ok(mut vm) = get(step, id) else {
@@ -591,7 +603,7 @@ pub(crate) fn host_booted(step: &mut Step<'_>, host: HostId) {
     }
 }
 
-/// Starts the VMs of a host that start with it.
+/// Starts the VMs of a host that have autostart enabled.
 pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
     if shutdown::defers_autostart(step.state, host) {
         return;
@@ -615,7 +627,7 @@ pub(crate) fn autostart(step: &mut Step<'_>, host: HostId) {
     start_again(step, its);
 }
 
-/// One after the other, in their order.
+/// Starts the VMs in their restart order.
 pub(crate) fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
     for id in failover::in_restart_order(step.state, vms) {
         if let Ok(mut vm) = get(step, id) {
@@ -625,7 +637,7 @@ pub(crate) fn start_again(step: &mut Step<'_>, vms: Vec<VmId>) {
     }
 }
 
-/// Nothing of it is left.
+/// Removes the record of a VM whose host has cleaned up after it.
 pub(crate) fn removed(step: &mut Step<'_>, id: VmId) -> Result<Outcome, Refused> {
     let vm = get(step, id)?;
     if vm.want() != Want::Gone {
@@ -640,7 +652,7 @@ pub(crate) fn removed(step: &mut Step<'_>, id: VmId) -> Result<Outcome, Refused>
     Ok(Outcome::object(id.0))
 }
 
-/// Ends those of the VM's tasks that `judge` has an answer for.
+/// Ends the VM's tasks for which `judge` returns a result.
 fn settle(
     step: &mut Step<'_>,
     vm: &mut VmRecord,

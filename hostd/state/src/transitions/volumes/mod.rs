@@ -517,7 +517,7 @@ pub(crate) fn check_deletable(state: &State, volume: &VolumeRecord) -> Result<()
     })
 }
 
-/// Deletes a volume for good. A VM in the trash loses it, with the snapshots that include it.
+/// Deletes a volume permanently. A VM in the trash loses it, with the snapshots that include it.
 pub(crate) fn delete(step: &mut Step<'_>, id: VolumeId, task: TaskId) -> Result<Outcome, Refused> {
     let mut volume = get(step, id)?;
     check_deletable(step.state, &volume)?;

@@ -111,3 +111,47 @@ fn an_unpinned_backup_stays_for_a_week() {
     on_time(&mut world);
     assert_eq!(exists(&world, [backup, second]), [false; 2]);
 }
+
+/// Backs up the configuration, keeping two, and applies the retention as the daemon does.
+fn save_configuration(world: &mut World, number: u32, may_destroy: bool) -> Vec<String> {
+    let command = configuration_run(world);
+    match may_destroy {
+        true => drop(world.ok(command)),
+        false => without_destroy(world, command).unwrap(),
+    }
+    let (task, next) = (start(world).task, world.task());
+    let schedule = world.state.configuration_schedule().unwrap();
+    let mut kept = schedule.status.snapshots.clone();
+    kept.push(number.to_string());
+    let surplus = schedule.surplus(&kept, world.state.steady_time());
+    kept.retain(|it| !surplus.contains(it));
+    let result = JobResult::ConfigurationSaved(kept.clone());
+    world.ok(report(task, JobReport::Succeeded { result, next }));
+    finish_all(world);
+    kept
+}
+
+fn configuration_run(world: &mut World) -> Command {
+    let set = json!({"target": "vault", "passphrase": "battery staple", "keep": 2});
+    change(BackupChange::ConfigurationRun {
+        task: world.task(),
+        host: HOST,
+        set: from_value(set).unwrap(),
+    })
+}
+
+#[test]
+fn extra_configuration_backups_push_out_none_for_a_week_and_are_limited() {
+    let mut world = world();
+    for number in 1..=3 {
+        save_configuration(&mut world, number, true);
+    }
+    assert_eq!(save_configuration(&mut world, 4, false), ["2", "3", "4"]);
+    for number in 5..=104 {
+        assert_eq!(save_configuration(&mut world, number, false)[0], "2");
+    }
+    let excessive = configuration_run(&mut world);
+    assert_needs_destroy(&mut world, excessive);
+    world.pass(WEEK_MINUTES + 5);
+    assert_eq!(save_configuration(&mut world, 105, true), ["104", "105"]);
+}

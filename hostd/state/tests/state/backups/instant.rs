@@ -2,7 +2,6 @@
 
 use api::FaultCode;
 use api::backups::{BackupDiskAttach, BackupDiskRestore};
-use api::units::Millis;
 use hostd_state::VmReport;
 use hostd_state::apply::command::storage::StorageChange;
 use hostd_state::records::vms::changes::VmChange;
@@ -315,10 +314,7 @@ fn testing() -> (World, BackupId) {
 fn a_boot_test_records_its_result_and_removes_its_vm() {
     for answers in [true, false] {
         let (mut world, backup) = testing();
-        assert_eq!(world.state.overdue_boot_test(world.at), None);
-        let late = Millis(world.at.0 + 600_000);
         assert_eq!(world.state.started_boot_tests()[0].0, backup);
-        assert_eq!(world.state.overdue_boot_test(late), Some(backup));
         world.ok(match answers {
             true => observed(COPY, 1, VmReport::AgentAnswered),
             false => boot_test(backup, BootTestStep::TimeOut),

@@ -60,6 +60,17 @@ fn a_backup_in_the_trash_is_no_source_and_a_scan_does_not_revive_it() {
 }
 
 #[test]
+fn a_restore_in_place_of_a_purged_vm_names_the_plain_restore() {
+    let (mut world, backup) = backed_up();
+    let world = &mut world;
+    let delete = world.vm_delete(WEB);
+    world.ok(delete);
+    world.ok(Command::VmRemoved { vm: WEB });
+    let command = restore(world, backup, in_place());
+    assert_refused(world, command, "`--name NAME` instead of `--in-place`");
+}
+
+#[test]
 fn removing_a_target_with_trash_needs_the_right_to_destroy() {
     let (mut world, backup) = backed_up();
     let world = &mut world;

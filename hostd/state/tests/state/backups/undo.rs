@@ -113,3 +113,19 @@ fn overwriting_a_tpm_without_a_point_requires_destroy() {
     world.ok(command);
     assert!(world.vm(WEB).snapshots.work.is_none());
 }
+
+#[test]
+fn the_point_keeps_a_replaced_tpm_for_as_long_as_the_trash_keeps_the_volume() {
+    let (mut world, backup) = with_tpm();
+    begin_restore(&mut world, backup, keeping(true));
+    finish(&mut world);
+    let job = commit(&mut world);
+    world.pass(60);
+    succeed(&mut world, &job);
+    expire_after(&mut world, 7 * 24 * 60 - 5);
+    finish(&mut world);
+    assert_eq!(points(&world).len(), 1);
+    expire_after(&mut world, 10);
+    finish(&mut world);
+    assert!(points(&world).is_empty());
+}

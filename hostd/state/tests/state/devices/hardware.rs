@@ -64,7 +64,8 @@ pub(super) fn make_like_vmware(world: &mut World) {
 pub(super) fn assert_like_vmware(world: &World, vm: VmId) {
     let vm = world.vm(vm);
     assert_eq!((&*vm.machine, vm.rtc_offset_seconds), ("q35-lqx-2", 7200));
-    assert_eq!(vm.disks[0].pvscsi_address(), "1:3".parse().ok());
+    assert_eq!(vm.disks[0].bus, api::vms::DiskBus::Pvscsi);
+    assert_eq!(vm.disks[0].address(), "1:3".parse().ok());
     let nic = &vm.nics[1];
     assert_eq!((nic.model, nic.queues), (NicModel::Vmxnet3, Some(2)));
     let key = format!("nic.{}", nic.mac.replace(':', "-"));

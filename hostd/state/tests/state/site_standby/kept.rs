@@ -135,3 +135,74 @@ fn skipping_the_backup_of_an_unconfirmed_standby_needs_the_right_to_destroy() {
     assert_needs_destroy(&mut world, reprotect(true));
     without_destroy(&mut world, reprotect(false)).unwrap();
 }
+
+/// Accepts a point of a source with these settings, and returns the points that remain.
+fn receive_with(world: &mut World, number: u64, rpo_minutes: u32, keep_points: u32) -> Vec<u64> {
+    let mut peer = replica(world).peer.clone().unwrap();
+    (peer.rpo_minutes, peer.keep_points) = (rpo_minutes, keep_points);
+    peer.point.as_mut().unwrap().snapshot = format!("{number:064x}");
+    let announced = SiteChange::Status {
+        site: SITE,
+        asked_revision: world.state.revision(),
+        status: SiteStatus {
+            vms: vec![peer],
+            ..SiteStatus::default()
+        },
+    };
+    change(world, announced);
+    let (vm, _, snapshot) = world.state.offered_points().remove(0);
+    let accepted = SiteChange::Accept {
+        vm,
+        snapshot,
+        contents: Box::new(contents(&[64])),
+    };
+    change(world, accepted);
+    settle(world);
+    complete_copies(world);
+    settle(world);
+    kept_points(world)
+}
+
+fn kept_points(world: &World) -> Vec<u64> {
+    let points = replica(world).receiving.points.iter();
+    Vec::from_iter(points.map(|it| number_of(world.state.backup(it.backup).unwrap())))
+}
+
+/// Has the points 3, 4 and 5 of a schedule that sends one every eight hours and keeps three. The
+/// lock's own three hours have passed for the first two.
+fn with_scheduled_points() -> World {
+    let mut world = with_standby(&[64]);
+    for number in 2..=5 {
+        world.pass(8 * 60);
+        receive_with(&mut world, number, 10 * 60, 3);
+    }
+    world.pass(200);
+    settle(&mut world);
+    assert_eq!(kept_points(&world), [3, 4, 5]);
+    world
+}
+
+#[test]
+fn extra_points_and_new_settings_displace_no_scheduled_point() {
+    for (rpo_minutes, keep_points, newest) in [(10 * 60, 3, &[7, 8, 9][..]), (5, 1, &[9][..])] {
+        let mut world = with_scheduled_points();
+        for number in 6..=9 {
+            receive_with(&mut world, number, rpo_minutes, keep_points);
+        }
+        world.pass(200);
+        settle(&mut world);
+        assert_eq!(kept_points(&world), [&[3, 4, 5][..], newest].concat());
+        // The schedule's sixth point would have arrived by now.
+        world.pass(90);
+        settle(&mut world);
+        assert_eq!(kept_points(&world), [&[4, 5][..], newest].concat());
+    }
+}
+
+#[test]
+fn without_a_lock_a_lower_number_of_points_applies_at_once() {
+    let mut world = with_scheduled_points();
+    let update = from_value(json!({"lock_hours": 0})).unwrap();
+    change(&mut world, SiteChange::Update { site: SITE, update });
+    assert_eq!(receive_with(&mut world, 6, 10 * 60, 1), [6]);
+}

@@ -99,8 +99,8 @@ fn snapshots_are_merged_before_another_vm_takes_the_volume() {
         (Some(Reason::TrashedSnapshots), Some(WEB))
     );
     expect![[r#"
-        snapshot `a` of VM `web` in the trash would be deleted for good
-        snapshot `b` of VM `web` in the trash would be deleted for good
+        snapshot `a` of VM `web` in the trash would be deleted permanently
+        snapshot `b` of VM `web` in the trash would be deleted permanently
     "#]]
     .assert_eq(&effects(world, taker()));
 
@@ -117,6 +117,28 @@ fn snapshots_are_merged_before_another_vm_takes_the_volume() {
 }
 
 #[test]
+fn a_request_that_lacks_consent_is_refused_before_the_merge() {
+    let world = &mut world_with(three::on_disks("web", &["data"]));
+    world.done(Take, "a");
+    delete(world, Vm, WEB.0);
+    world.ok(create(DB, three::on_disks("db", &["root"])));
+    let attach = patch(
+        DB,
+        json!({"disks": [{"volume": "root"}, {"volume": "data"}]}),
+    );
+    assert!(effects(world, attach.clone()).contains("snapshot `a` of VM `web`"));
+    let meta = Meta {
+        guarded: true,
+        ..Meta::host(world.at)
+    };
+    let refused = world.apply_with(meta, attach).unwrap_err();
+    assert_eq!(
+        (refused.reason(), refused.trashed_vm),
+        (Some(Reason::RiskNotAccepted), None)
+    );
+}
+
+#[test]
 fn an_undo_point_holds_the_volume_until_it_expires() {
     let world = &mut world();
     world.ok(retention(48));
@@ -129,6 +151,7 @@ fn an_undo_point_holds_the_volume_until_it_expires() {
     let command = merge(world);
     let refused = as_operator(world, command.clone()).unwrap_err();
     assert!(refused.code == ErrorCode::Forbidden && refused.message.contains(&point));
+    assert!(refused.hint.contains("expires at 1970-01-02"), "{refused}");
     world.pass(24 * 60 + 4);
     as_operator(world, command).unwrap();
     settle(world);

@@ -17,7 +17,6 @@ use super::cluster::{Identity, RecoveredVolume};
 use super::label::Label;
 use super::metadata::Group;
 use super::{image, names};
-use crate::Volumes;
 use crate::attachment::empty_base;
 use crate::convert::Converter;
 use crate::driver::{MIB, Object};
@@ -177,7 +176,8 @@ async fn a_released_state_volume_holds_the_tpm_of_its_vm() {
     let output = debugfs.current_dir(&files).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let pool = FileVolumes::open_shared(files.path(), recorded.dir.path()).unwrap();
-    let state = pool.tpm(vm).await.unwrap().folder.join("tpm2-00.permall");
+    let tpm = pool.standalone().tpm(vm).await.unwrap();
+    let state = tpm.folder.join("tpm2-00.permall");
     assert_eq!(fs::metadata(state).unwrap().len(), 1315);
 }
 

@@ -57,7 +57,13 @@ impl LocalDatastore {
 }
 
 impl HostVolumes {
-    pub(super) fn local_datastore(&self, id: PoolId) -> Option<LocalDatastore> {
+    /// Changes whenever [`LocalDatastore::step`] has news.
+    pub fn datastores_changed(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.datastore_wake.subscribe()
+    }
+
+    /// This host's part in a shared-LUN pool. Does not block.
+    pub fn datastore(&self, id: PoolId) -> Option<LocalDatastore> {
         let pool = self.block(Some(id)).ok()??;
         let member = pool.datastore.clone()?;
         Some(LocalDatastore { pool, member })

@@ -18,10 +18,10 @@ use crate::file::overlays::tests::open;
 use crate::file::shared::Place;
 use crate::fixtures::qcow2_image;
 use crate::keyring::ClusterKey;
+use crate::pools::Places;
 use crate::pools::moves::{MovePlan, Rekey};
 use crate::pools::transfer::VolumeFiles;
-use crate::pools::{Places, Pools};
-use crate::{CopyPlan, Overlay, Overlays, Progress, Source, VolumePlan, Volumes, locked};
+use crate::{CopyPlan, Overlay, Progress, Source, VolumePlan, locked};
 
 const SIZE: u64 = 1 << 20;
 const MARKER: [u8; 16] = *b"a guest's secret";

@@ -29,8 +29,10 @@ impl HostVolumes {
             .is_some()
     }
 
-    /// Copies what the plan lists, and stores the key label with the new copy.
-    pub(crate) async fn copy_between(
+    /// Durably copies what the plan lists to another pool, with the key label, and replaces any
+    /// earlier copy there. Returns the new head and its backing files, locked. Dropping the
+    /// receiver of `progress` cancels the copy.
+    pub async fn copy_to_pool(
         &self,
         mut plan: MovePlan,
         progress: Progress,
@@ -156,11 +158,21 @@ impl HostVolumes {
             .await
     }
 
-    pub(crate) async fn remove_any_copy(
+    /// Durably removes an obsolete copy from `pool`. Idempotent. Never removes the copy that the
+    /// replicated state refers to, or the last copy of a volume.
+    pub async fn remove_leftover(
         &self,
         leftover: Leftover,
         pool: Option<PoolId>,
     ) -> Result<(), Fault> {
+        self.remove_any_copy(leftover, pool).await?;
+        match (leftover, pool) {
+            (Leftover::Volume(volume), None) => self.remove_unused_base(volume).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn remove_any_copy(&self, leftover: Leftover, pool: Option<PoolId>) -> Result<(), Fault> {
         match (leftover, self.state_volume_pool(pool)?) {
             (Leftover::VmFiles(vm), Some(block)) if self.places.of_vm(vm) != pool => {
                 remove_state_volumes(&block, vm, u64::MAX).await

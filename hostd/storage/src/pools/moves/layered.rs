@@ -173,6 +173,7 @@ mod tests {
         let target = Pool {
             data,
             files: volumes.work_in(to, Ok).await.unwrap(),
+            host: volumes.clone(),
             volume: source.volume,
             linked: None,
         };
@@ -243,7 +244,7 @@ mod tests {
                 let path = source.files.path(alternate_id(source.volume));
                 fs::write(&path, "an earlier attempt").unwrap();
                 let (progress, _seen) = watch::channel(Percent(0));
-                assert_eq!(volumes.copy_between(plan, progress).await.unwrap().len(), 1);
+                assert_eq!(volumes.copy_to_pool(plan, progress).await.unwrap().len(), 1);
                 let mut copy = fs::read(path).unwrap();
                 key.decrypt(0, &mut copy).unwrap();
                 assert!(copy == source.read_all(&chain[usize::from(mirrored)..]));
@@ -269,7 +270,7 @@ mod tests {
                     expected.insert(0, source.read_all(&chain[depth..]));
                 }
                 let (progress, _seen) = watch::channel(Percent(0));
-                let copied = volumes.copy_between(plan, progress);
+                let copied = volumes.copy_to_pool(plan, progress);
                 assert_eq!(copied.await.unwrap().len(), chain.len());
                 drop(source);
                 // A mirrored head is empty, and so reads as the layer below it.

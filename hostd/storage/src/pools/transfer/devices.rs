@@ -23,8 +23,8 @@ use super::wire::{DATA, END, FILE, Frames, invalid};
 use crate::allocation::union;
 use crate::driver::{Access, DriverError, Object};
 use crate::file::blocking;
+use crate::pools::HostVolumes;
 use crate::pools::pool::Wait;
-use crate::pools::{HostVolumes, Pools};
 
 /// A volume in a pool that only the VM's host can access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -127,11 +127,14 @@ async fn the_record_of_a_finished_import_migrates_with_its_vm() {
     fill(&plan.entries(&source.own));
     let [imported, other] = [0, 1].map(|it| plan.volumes[it].volume);
     plan.vm_files.as_mut().unwrap().copies = vec![imported, other];
-    source.mark_copy_verified(plan.vm, imported).await.unwrap();
+    source
+        .mark_verified(plan.vm, imported.into())
+        .await
+        .unwrap();
     let stream = sent(&source, &plan).await;
     target.receive_files(&plan, &mut &stream[..]).await.unwrap();
-    assert_eq!(target.is_copy_verified(plan.vm, imported).await, Ok(true));
-    assert_eq!(target.is_copy_verified(plan.vm, other).await, Ok(false));
+    assert_eq!(target.is_verified(plan.vm, imported.into()).await, Ok(true));
+    assert_eq!(target.is_verified(plan.vm, other.into()).await, Ok(false));
 }
 
 #[tokio::test]

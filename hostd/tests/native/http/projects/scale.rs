@@ -97,7 +97,7 @@ async fn small_requests_do_not_depend_on_the_number_of_vms() {
         let spec = json!({"name": format!("vm{number}"), "memory": 64, "vcpus": 1, "boot": {"firmware": {}}});
         let command = Command::VmCreate {
             vm: VmId::mint(),
-            host: lab.context.host.unwrap(),
+            host: lab.context.host().unwrap(),
             spec: parse(spec),
             macs: Vec::new(),
         };

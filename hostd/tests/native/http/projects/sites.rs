@@ -16,18 +16,18 @@ async fn propose(lab: &Lab, change: Value) {
     proposal.await.unwrap();
 }
 
-/// Adds the paired site `dr`, which the lab's host never contacts.
+/// Adds the paired site `dr`, which the lab's host never contacts: it refuses loopback addresses.
 pub(super) async fn pair(lab: &Lab) -> SiteId {
     let (site, task) = (SiteId::mint(), TaskId::mint());
     let create = json!({"create": {
-        "site": site, "task": task, "host": lab.context.host, "spec": {"name": "dr"},
+        "site": site, "task": task, "host": lab.context.host().unwrap(), "spec": {"name": "dr"},
         "token_hash": "hush", "local_token": "hush", "passphrase": "hush",
     }});
     propose(lab, create).await;
     let scanned = json!({"scanned": {"repository": "inbound", "missing": [], "ignored": 0}});
     finish(lab, task, parse(scanned)).await;
     let pair = json!({"pair": {"site": site, "token_hash": "hush", "peer": {
-        "addresses": ["dr.invalid:443"], "fingerprint": "0f".repeat(32), "token": "hush",
+        "addresses": ["127.0.0.1:443"], "fingerprint": "0f".repeat(32), "token": "hush",
         "repository": "outbound", "passphrase": "hush",
     }}});
     propose(lab, pair).await;

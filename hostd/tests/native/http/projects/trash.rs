@@ -149,7 +149,10 @@ async fn deleting_restoring_and_emptying_can_be_previewed_and_retried() {
     };
     let delete =
         |purge| json!({"operation": "vm_delete", "parameters": {"vm": "web", "purge": purge}});
-    let (trashed, purged) = ("would be moved to the trash", "would be deleted for good");
+    let (trashed, purged) = (
+        "would be moved to the trash",
+        "would be deleted permanently",
+    );
     assert_eq!(preview(delete("0")).await, [format!("VM `web` {trashed}")]);
     assert_eq!(preview(delete("1")).await, [format!("VM `web` {purged}")]);
 

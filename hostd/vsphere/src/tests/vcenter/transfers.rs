@@ -41,7 +41,7 @@ async fn reads_use_the_host_and_report_a_fallback() {
     simulator.renew_host_certificate(false).unwrap();
     assert!(matches!(
         route(&eager).await,
-        ReadRoute::Fallback(Error::Tls(_))
+        ReadRoute::Fallback(Error::Thumbprint(_))
     ));
     simulator.renew_host_certificate(true).unwrap();
     assert_eq!(route(&eager).await, direct);

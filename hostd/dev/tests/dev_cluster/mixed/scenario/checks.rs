@@ -174,7 +174,8 @@ impl<S: Site> Scenario<'_, S> {
                 other => drop(other?),
             }
             self.power_off(name).await?;
-            let task = self.api.vm_delete_with_volumes(name).await?.task;
+            let (delete, query) = (&api::endpoints::vm_delete, [("volumes", 1)]);
+            let task = self.api.call(delete, &[&name], &query, &()).await?.task;
             self.api.task_wait(task, S::PATIENCE).await?;
             Ok(())
         })

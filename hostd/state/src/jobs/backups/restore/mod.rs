@@ -74,6 +74,7 @@ pub(super) fn request(
 ) -> Result<Outcome, Refused> {
     let (backup, stored) = catalog::readable(step.state, id)?;
     let (state, project, mut contents) = (&*step.state, step.project, stored.contents.clone());
+    contents.vm = backup.vm;
     identity::check(state, (backup, &contents), ids.vm, request)?;
     if !groups.is_empty() && request.settings.nics.is_some() {
         let message = "specify either `security_groups` or `settings.nics`";
@@ -203,7 +204,7 @@ fn original(state: &State, contents: &Contents) -> Result<VmRecord, Refused> {
         Refused::new(
             api::ErrorCode::NotFound,
             format!("the original VM `{}` does not exist", contents.config.name),
-            "restore the backup as a new VM",
+            "restore the backup as a new VM, with `--name NAME` instead of `--in-place`",
         )
     })?;
     snapshots::undo::not_expiring(state, vm)?;

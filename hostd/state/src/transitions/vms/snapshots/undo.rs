@@ -103,11 +103,17 @@ fn point(step: &Step<'_>, vm: &VmRecord, before: Before<'_>) -> Result<Plan, Ref
     let (number, evicts) = (next_number(state, vm, volumes()), room(step, vm, target)?);
     let name = free_name(vm, &format!("undo-{number}"));
     let name = name.ok_or_else(|| Refused::exists("snapshot", format!("undo-{number}")))?;
+    let settings = state.trash_settings();
+    // The replaced volumes can stay in the trash for that long, and may need the TPM to unlock.
+    let hours = match target.is_none() && overwrites_tpm(state, vm) {
+        true => settings.undo_hours.max(settings.retention_hours),
+        false => settings.undo_hours,
+    };
     let take = SnapshotWork {
         ran: vm.is_up() || vm.phase == VmPhase::Suspended,
         description,
         is_undo_point: true,
-        lifetime: lifetime(step),
+        lifetime: lifetime(step, hours),
         detached,
         ..SnapshotWork::new(step.derived_task(vm.id), SnapshotAct::Take, name, number)
     };
@@ -116,6 +122,7 @@ fn point(step: &Step<'_>, vm: &VmRecord, before: Before<'_>) -> Result<Plan, Ref
         undo: Some(Undo::Kept {
             point: number,
             evicts,
+            hours,
         }),
     })
 }
@@ -154,8 +161,7 @@ fn free_name(vm: &VmRecord, stem: &str) -> Option<Name> {
     (names.filter_map(|it| it.parse::<Name>().ok())).find(|it| vm.snapshots.named(it).is_none())
 }
 
-fn lifetime(step: &Step<'_>) -> Lifetime {
-    let hours = step.state.trash_settings().undo_hours;
+fn lifetime(step: &Step<'_>, hours: u32) -> Lifetime {
     snapshot_labels::lifetime(step, hours.saturating_mul(3600), None)
 }
 
@@ -195,13 +201,18 @@ pub(super) fn observed(
 
 /// Starts the point's lifetime anew, however long the operation took, and evicts the older point.
 pub(crate) fn completed(step: &Step<'_>, vm: &mut VmRecord, undo: Option<&Undo>) {
-    let Some(Undo::Kept { point, evicts }) = undo else {
+    let Some(Undo::Kept {
+        point,
+        evicts,
+        hours,
+    }) = undo
+    else {
         return;
     };
     let Some(kept) = vm.snapshots.taken.iter_mut().find(|it| it.number == *point) else {
         return;
     };
-    if let Some((old, new)) = kept.lifetime.expiry.zip(lifetime(step).expiry)
+    if let Some((old, new)) = kept.lifetime.expiry.zip(lifetime(step, *hours).expiry)
         && old.steady < new.steady
     {
         kept.lifetime.expiry = Some(new);

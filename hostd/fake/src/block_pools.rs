@@ -10,20 +10,22 @@ use std::sync::Arc;
 use api::hosts::DiskInfo;
 use api::ids::VolumeId;
 use api::pools::{HostDisk, Lun, PoolKind, PoolStatus, SnapshotMethod, VmStateHome};
-use hostd::storage::driver::definitions::{Reader, Visitor};
-use hostd::storage::driver::{
+use hostd_state::records::encryption::KeyLabel;
+use hostd_state::records::volumes::moves::MoveMark;
+use hostd_storage::driver::definitions::{Reader, Visitor};
+use hostd_storage::driver::{
     Access, Definitions, DriverError, Fill, NativeSnapshots, Object, Ownership, PoolDriver, Result,
     Snapshot, StateVolumes,
 };
-use hostd::storage::file::definitions::DefinitionFiles;
-use hostd::storage::{CopyPlan, Progress};
-use hostd_state::records::encryption::KeyLabel;
-use hostd_state::records::volumes::moves::MoveMark;
+use hostd_storage::file::definitions::DefinitionFiles;
+use hostd_storage::{CopyPlan, Progress, progress};
+
+use crate::DriverControl;
 
 const DISK_BYTES: u64 = 1 << 40;
 
 /// Two blank disks, and one that holds data.
-pub(crate) fn disks() -> Vec<HostDisk> {
+pub fn simulated_disks() -> Vec<HostDisk> {
     (1..=3)
         .map(|number| HostDisk {
             id: Some(format!("sim-{number}")),
@@ -51,6 +53,7 @@ pub(crate) struct SimulatedPool {
     pub(crate) definitions: DefinitionFiles,
     pub(crate) kind: PoolKind,
     pub(crate) owner: Arc<dyn Ownership>,
+    pub(crate) control: DriverControl,
 }
 
 /// Unlike `fs::copy`, `cp` keeps holes.
@@ -89,7 +92,9 @@ impl PoolDriver for SimulatedPool {
     fn connect(&self, _: bool) -> Result<()> {
         if let PoolKind::LvmThin(lvm) = &self.kind {
             for id in &lvm.disks {
-                let found = disks().into_iter().find(|it| it.id.as_ref() == Some(id));
+                let found = simulated_disks()
+                    .into_iter()
+                    .find(|it| it.id.as_ref() == Some(id));
                 let found = found
                     .ok_or_else(|| DriverError::Unusable(format!("the host has no disk `{id}`")))?;
                 if !found.disk.blank && !lvm.erase.contains(id) {
@@ -148,7 +153,7 @@ impl PoolDriver for SimulatedPool {
         File::create(&new)?.set_len(size_bytes)?;
         // Like a real device, the file can also be read while it is filled.
         let file = File::options().read(true).write(true).open(&new)?;
-        fill.map_or(Ok(()), |fill| fill(&file))?;
+        fill.map_or(Ok(()), |fill| self.control.copy(|| fill(&file)))?;
         // A test provides the contents of a LUN to import as a file that is named after it.
         for (lun, _) in self.owner.luns() {
             let contents = self.directory.join(&lun.wwid);
@@ -184,6 +189,7 @@ impl PoolDriver for SimulatedPool {
     }
 
     fn attach(&self, volume: VolumeId, access: Access) -> Result<File> {
+        self.control.inject()?;
         if access == Access::Exclusive && !self.owner.owns(Object::Volume(volume)) {
             return Err(DriverError::NotOwner(Object::Volume(volume)));
         }
@@ -206,8 +212,12 @@ impl PoolDriver for SimulatedPool {
 
     fn set_key_label(&self, stored: VolumeId, label: &KeyLabel) -> Result<()> {
         if !matches!(self.kind, PoolKind::Iscsi(_)) {
-            let name = format!("{stored}.key");
-            crate::datastores::replace(&self.directory, &name, label.to_string().as_bytes())?;
+            // Other hosts may be reading the label.
+            fs::create_dir_all(&self.directory)?;
+            let new = tempfile::NamedTempFile::new_in(&self.directory)?;
+            fs::write(&new, label.to_string())?;
+            let path = self.directory.join(format!("{stored}.key"));
+            new.persist(path).map_err(io::Error::from)?;
         }
         Ok(())
     }
@@ -227,12 +237,13 @@ impl PoolDriver for SimulatedPool {
         }
     }
 
-    fn clone_volume(&self, plan: &CopyPlan, _: &Progress) -> Result<()> {
-        self.label_new(plan.volume)?;
-        copy(
-            &self.file(plan.of, plan.files.first().copied().unwrap_or(0)),
-            &self.file(plan.volume, 0),
-        )?;
+    fn clone_volume(&self, plan: &CopyPlan, progress: &Progress) -> Result<()> {
+        let source = self.file(plan.of, plan.files.first().copied().unwrap_or(0));
+        self.control.copy(|| {
+            progress::report(progress, 0)?;
+            self.label_new(plan.volume)?;
+            copy(&source, &self.file(plan.volume, 0))
+        })?;
         self.grow(plan.volume, plan.size_bytes)
     }
 
@@ -294,6 +305,7 @@ impl Definitions for SimulatedPool {
 
 impl NativeSnapshots for SimulatedPool {
     fn take_snapshot(&self, it: Snapshot) -> Result<()> {
+        self.control.inject()?;
         copy(&self.file(it.volume, 0), &self.file(it.volume, it.number))
     }
 
