@@ -13,7 +13,7 @@ use hostd_state::apply::command::storage::StorageChange;
 use hostd_state::jobs::survey::SurveyChange;
 use hostd_state::records::pools::PoolRecord;
 use hostd_state::transitions::pools::lvm::{DiskProgress, LvmChange};
-use hostd_state::{Command, Fault, Report, State};
+use hostd_state::{Command, Fault, Feature, Report, State};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
@@ -190,6 +190,19 @@ fn evacuation(state: &State, pool: PoolId, host: HostId, working: &[VmId]) -> Op
 }
 
 impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
+    async fn report_former_id(&self, pool: PoolId) -> Result<(), RoundError> {
+        let former_id = self.backends.volumes.former_id(pool);
+        let differs = |state: &State| {
+            state.has(Feature::FormerPools)
+                && state.pool(pool).is_some_and(|it| it.former_id != former_id)
+        };
+        if self.agreed.read(differs) {
+            let change = StorageChange::FormerId { pool, former_id };
+            self.agreed.report(Command::Storage { change }).await?;
+        }
+        Ok(())
+    }
+
     async fn perform(&self, step: Step) -> Result<(), RoundError> {
         let host = self.host;
         match step {
@@ -243,6 +256,7 @@ impl<A: Agreed, B: BackendTypes> PoolLoop<A, B> {
                 }
                 let is_available = outcome.is_ok();
                 if let Some(report) = news(&want, outcome) {
+                    self.report_former_id(pool).await?;
                     match &report {
                         Report::Failed(fault) => {
                             warn!(%pool, code = fault.code.as_str(), cause = fault.cause, "pool unavailable");

@@ -281,6 +281,8 @@ features! {
     UndoPoints = 8,
     /// A lost VM that is restored gets its former ID.
     FormerIds = 8,
+    /// Hosts report the other pool that they find in an export.
+    FormerPools = 8,
 }
 
 impl State {

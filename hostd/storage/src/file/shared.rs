@@ -162,6 +162,8 @@ pub struct SharedPool {
     /// Somebody has waited for the server in vain since it was looked at last.
     silent: Arc<AtomicBool>,
     probes: Arc<tokio::sync::Mutex<Probes>>,
+    /// The other pool whose marker the last probe found.
+    pub(crate) former_id: Arc<Mutex<Option<PoolId>>>,
 }
 
 /// The progress of [`SharedPool::ensure`], which can outlast its caller's patience.
@@ -212,6 +214,7 @@ impl SharedPool {
             wants_guard: Arc::default(),
             silent: Arc::default(),
             probes: Arc::default(),
+            former_id: Arc::default(),
         })
     }
 
@@ -296,6 +299,10 @@ impl SharedPool {
             }
         }
         let looked = self.look_inside(plan);
+        *hostd_sys::lock(&self.former_id) = match &looked {
+            Err(PoolError::Taken { other }) => other.lines().next().and_then(|it| it.parse().ok()),
+            _ => None,
+        };
         let gone = match &looked {
             Err(PoolError::Changed | PoolError::Taken { .. } | PoolError::ReadOnly(_)) => true,
             Err(PoolError::Storage(StorageError::Io { source, .. })) => {

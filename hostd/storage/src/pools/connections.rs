@@ -116,6 +116,11 @@ impl HostVolumes {
         self.mounted(pool).ok()?.lost_writes(pool, plan)
     }
 
+    /// The other pool whose marker this host has found in a pool's export.
+    pub fn former_id(&self, pool: PoolId) -> Option<PoolId> {
+        *locked(&self.shared().get(&pool)?.former_id)
+    }
+
     /// This host's paths to a pool's storage, if its driver manages them.
     pub fn paths(&self, pool: PoolId) -> Option<HostPaths> {
         let driver = locked(&self.blocks).get(&pool)?.driver.clone();

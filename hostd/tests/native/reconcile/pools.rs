@@ -39,6 +39,23 @@ async fn a_server_that_is_away_is_waited_for_and_nothing_is_taken_for_lost() {
 }
 
 #[tokio::test]
+async fn a_pool_has_the_id_of_the_other_pool_in_its_export() {
+    let (world, pool, _) = World::in_pool().await;
+    world.agreed.apply(Command::LevelRaise { level: 8 });
+    let former_id = async |marker: String| {
+        fs::write(world.path(Some(pool), "limiquantix-pool"), marker).unwrap();
+        world.settle().await;
+        (world.agreed).read(|state| state.pool_view(state.pool(pool).unwrap()).former_id)
+    };
+    let other = PoolId::mint();
+    let guarded = format!("{other}\nencrypted: needs 0.5.0\n");
+    assert_eq!(former_id(guarded).await, Some(other));
+    assert_eq!(former_id("no ID".into()).await, None);
+    assert_eq!(former_id(format!("{other}\n")).await, Some(other));
+    assert_eq!(former_id(format!("{pool}\n")).await, None);
+}
+
+#[tokio::test]
 async fn a_vm_whose_volume_is_locked_is_claimed_and_the_claim_goes_with_it() {
     // Only a real NFS server reports such a lock, so a second disk's driver stands in for it.
     let (world, _, shared) = World::in_pool().await;

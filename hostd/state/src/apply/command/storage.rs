@@ -95,6 +95,13 @@ pub enum StorageChange {
         /// The host and all its paths.
         paths: api::pools::HostPaths,
     },
+    /// A host reports which other pool's marker it has found in a pool's export.
+    FormerId {
+        /// The pool.
+        pool: PoolId,
+        /// The other pool, if there is one.
+        former_id: Option<PoolId>,
+    },
     /// A host reports on the on-demand copy of a volume.
     Copy {
         /// The volume.
@@ -152,6 +159,9 @@ pub(crate) fn apply(step: &mut Step<'_>, change: &StorageChange) -> Result<Outco
         StorageChange::Evacuation { pool, change } => pool_evacuation::apply(step, *pool, change),
         StorageChange::NfsLocks { pool, change } => pools::nfs_locks::apply(step, *pool, change),
         StorageChange::Paths { pool, paths } => space::paths_observed(step, *pool, paths),
+        StorageChange::FormerId { pool, former_id } => {
+            pools::former_id_observed(step, *pool, *former_id)
+        }
         StorageChange::Copy {
             volume,
             host,

@@ -241,6 +241,7 @@ fn of_storage(change: &StorageChange) -> Vec<Subject> {
         | StorageChange::Evacuation { .. }
         | StorageChange::NfsLocks { .. }
         | StorageChange::Paths { .. }
+        | StorageChange::FormerId { .. }
         | StorageChange::Refresh(_) => vec![],
     }
 }

@@ -63,6 +63,9 @@ pub struct PoolRecord {
     /// May include hosts that are down or removed; read it through [`State::pool_paths`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<HostPaths>,
+    /// The other pool whose marker a host has found in the export.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_id: Option<PoolId>,
     /// The admitted hosts and the metadata owner of a shared-LUN pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub datastore: Option<Box<DatastoreRecord>>,

@@ -4,7 +4,6 @@
 
 use api::ErrorCode;
 use api::error::Remedy;
-use api::ids::PoolId;
 
 use super::Reason;
 
@@ -63,24 +62,9 @@ pub(crate) fn remedy_in_report(line: &str) -> Option<Box<Remedy>> {
     })
 }
 
-/// The pool that a host has found in an NFS export. Its fault has the ID only in the cause.
-pub(crate) fn former_pool(cause: &str) -> Option<PoolId> {
-    let (_, mark) = cause.split_once("another pool, `")?;
-    mark.get(..uuid::fmt::Hyphenated::LENGTH)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_former_pool_is_the_id_at_the_start_of_the_mark() {
-        let id = PoolId(uuid::Uuid::from_u128(7));
-        let found = |mark: &str| former_pool(&format!("it belongs to another pool, `{mark}`"));
-        assert_eq!(found(&id.to_string()), Some(id));
-        assert_eq!(found(&format!("{id}\nguard")), Some(id));
-        assert_eq!(found("no ID"), None);
-    }
 
     #[test]
     fn a_line_of_an_old_report_has_a_remedy_unless_another_site_wrote_it() {

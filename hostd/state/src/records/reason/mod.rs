@@ -9,7 +9,7 @@ use api::condition::Condition;
 use api::error::Remedy;
 use api::{ApiError, ErrorCode};
 
-pub(crate) use self::legacy::{former_pool, remedy_in_report};
+pub(crate) use self::legacy::remedy_in_report;
 use crate::records::{Fault, Feature, Refused, State};
 
 /// Whether a request that failed is worth repeating.

@@ -17,7 +17,6 @@ use api::volumes::Volume;
 
 use crate::records::hosts::{Applicant, Creator, JoinTokenRecord};
 use crate::records::images::ImageCopy;
-use crate::records::reason::former_pool;
 use crate::records::space::Storage;
 use crate::records::users::{TokenRecord, UserRecord};
 use crate::records::{
@@ -229,7 +228,7 @@ impl State {
             trash_bytes: self.trash_bytes_in(Storage::Pool(pool.id)),
             separate_vm_states: u32::try_from(separate.count()).unwrap_or(u32::MAX),
             condition: pool.condition.clone(),
-            former_id: (pool.condition.as_ref()).and_then(|it| former_pool(&it.cause)),
+            former_id: pool.former_id.filter(|_| pool.condition.is_some()),
             created_at: pool.created_at,
             revision: pool.revision,
             limits: pool.limits,

@@ -59,6 +59,7 @@ impl PoolRecord {
             vacated_at: None,
             removal: None,
             paths: Vec::new(),
+            former_id: None,
             phase: PoolPhase::Creating,
             founded: false,
             condition: None,
@@ -297,4 +298,15 @@ pub(crate) fn open<'s>(state: &'s State, reference: &Ref) -> Result<&'s PoolReco
         ));
     }
     Ok(pool)
+}
+
+/// Records the other pool that a host has found in the export.
+pub(crate) fn former_id_observed(
+    step: &mut Step<'_>,
+    id: PoolId,
+    former_id: Option<PoolId>,
+) -> Result<Outcome, Refused> {
+    let pool: PoolRecord = everywhere::get(step, id.0)?;
+    step.put_pool(PoolRecord { former_id, ..pool });
+    Ok(Outcome::object(id.0))
 }

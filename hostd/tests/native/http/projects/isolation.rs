@@ -227,9 +227,12 @@ async fn send(
 }
 
 async fn inventory(owner: &Client) -> Value {
+    let mut volumes = owner.volume_list().await.unwrap().items;
+    // The host measures volumes at any time.
+    volumes.iter_mut().for_each(|it| it.used_bytes = None);
     json!([
         owner.vm_list().await.unwrap().items,
-        owner.volume_list().await.unwrap().items,
+        volumes,
         owner.image_list().await.unwrap().items,
         owner.security_group_list().await.unwrap().items,
         owner.router_list().await.unwrap().items,
