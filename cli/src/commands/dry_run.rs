@@ -20,7 +20,7 @@ pub(crate) struct Confirm {
     pub(crate) dry_run: bool,
     /// Do not ask for confirmation on a terminal
     #[arg(long, short)]
-    yes: bool,
+    pub(crate) yes: bool,
 }
 
 impl Confirm {
@@ -61,6 +61,24 @@ impl Confirm {
         let consents = client.accepts_risk() || cost.effects.iter().any(|it| it.needs_consent);
         Ok(Some(client.clone().accepting_risk(consents)))
     }
+
+    /// For the removal of a container: lists what is deleted with it, also without a terminal.
+    /// Returns `false` after printing a dry run.
+    pub(crate) async fn removal(
+        self,
+        client: &Client,
+        request: PlannedRequest,
+        output: Output,
+    ) -> Result<bool, Failure> {
+        if self.dry_run {
+            show(client, &[request], output).await?;
+        } else if self.yes {
+            note_losses(client, request).await?;
+        } else {
+            confirm_losses(client, request).await?;
+        }
+        Ok(!self.dry_run)
+    }
 }
 
 /// A request with a JSON body.
@@ -76,19 +94,26 @@ pub(crate) async fn after_preview(client: &Client, request: PlannedRequest) -> R
     check_consent(client, &cost)
 }
 
-/// For a command without `--yes`: notes what it would delete besides its object, and asks on a
-/// terminal. The real request reports a refusal.
+/// Notes what a request deletes besides its object, and asks on a terminal. The real request
+/// reports a refusal.
 pub(crate) async fn confirm_losses(
     client: &Client,
     request: PlannedRequest,
 ) -> Result<(), Failure> {
+    if note_losses(client, request).await? {
+        crate::terminal::confirm_on_terminal("Continue?")?;
+    }
+    Ok(())
+}
+
+/// Returns whether the request deletes anything besides its object.
+async fn note_losses(client: &Client, request: PlannedRequest) -> Result<bool, Failure> {
     let mut effects = cost_if_known(client, &[request]).await?.effects;
     effects.retain(|it| it.kind == EffectKind::Deletes);
-    if effects.is_empty() {
-        return Ok(());
+    for effect in &effects {
+        note(&format!("warning: with this command, {}", effect.message));
     }
-    effects.iter().for_each(|it| note(&it.message));
-    crate::terminal::confirm_on_terminal("Continue?")
+    Ok(!effects.is_empty())
 }
 
 async fn show(client: &Client, requests: &[PlannedRequest], output: Output) -> Result<(), Failure> {

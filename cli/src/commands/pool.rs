@@ -8,6 +8,7 @@ use api::pools::{LockRevocationSet, LunImport, PoolCreate, PoolUpdate};
 use api::stored_vms::PoolAttach;
 use clap::Subcommand;
 
+use super::dry_run::Confirm;
 use crate::args::Wait;
 use crate::failure::Failure;
 use crate::limits;
@@ -150,6 +151,8 @@ pub(super) enum Command {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
+        confirm: Confirm,
+        #[command(flatten)]
         wait: Wait,
     },
 }
@@ -235,7 +238,12 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
             output.object(&pool, text)
         }
         Command::Evacuate(options) => evacuate::run(client, options, output).await,
-        Command::Delete { pool, force, wait } => delete(client, pool, force, wait, output).await,
+        Command::Delete {
+            pool,
+            force,
+            confirm,
+            wait,
+        } => delete(client, pool, force, confirm, wait, output).await,
     }
 }
 
@@ -243,17 +251,20 @@ async fn delete(
     client: &Client,
     pool: Ref,
     force: bool,
+    confirm: Confirm,
     wait: Wait,
     output: Output,
 ) -> Result<(), Failure> {
     // The deletion itself reports a pool that cannot be found.
     let found = client.pool_get(&pool).await.ok();
     if let Some(found) = found.as_ref().filter(|it| it.volumes == 0) {
-        survey::confirm_abandoning(client, found).await?;
+        survey::confirm_abandoning(client, found, confirm).await?;
     }
     let forced = u8::from(force);
     let planned = PlannedRequest::new("pool_delete", &[("pool", &pool), ("force", &forced)]);
-    super::dry_run::confirm_losses(client, planned).await?;
+    if !confirm.removal(client, planned, output).await? {
+        return Ok(());
+    }
     let (status, datastore) = found.map_or((None, None), |it| (it.replication, it.datastore));
     let removal = match force {
         true => client.pool_delete_force(&pool).await?,

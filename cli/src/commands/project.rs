@@ -68,6 +68,8 @@ pub(super) enum Command {
     Delete {
         /// Project name or ID
         name: Ref,
+        #[command(flatten)]
+        confirm: super::dry_run::Confirm,
     },
 }
 
@@ -243,9 +245,11 @@ pub(super) async fn run(client: &Client, command: Command, output: Output) -> Re
         }
         Command::Share(object) => share(client, object, true, output).await,
         Command::Unshare(object) => share(client, object, false, output).await,
-        Command::Delete { name } => {
+        Command::Delete { name, confirm } => {
             let planned = PlannedRequest::new("project_delete", &[("project", &name)]);
-            super::dry_run::confirm_losses(client, planned).await?;
+            if !confirm.removal(client, planned, output).await? {
+                return Ok(());
+            }
             client.project_delete(&name).await?;
             let text = format!("project {name} deleted");
             output.object(&json!({ "project": name }), text)

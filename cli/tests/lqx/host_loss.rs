@@ -97,12 +97,23 @@ fn a_protection_without_effect_is_reported_when_it_is_set_and_as_an_alert() {
 }
 
 #[test]
-fn removing_a_host_copies_the_images_that_only_it_stores() {
+fn removing_a_host_lists_its_trash_and_copies_the_images_that_only_it_stores() {
     let lab = Lab::start(2);
     lab.ok("vm create base --memory 64M --disk-size 8M --host dev-2");
     lab.ok("template create gold --from-vm base");
-    lab.ok("vm delete base --volumes --purge");
+    lab.ok("project create lab");
+    lab.ok("--project lab volume create scratch --size 8M");
+    lab.ok("--project lab volume delete scratch");
+    lab.ok("vm delete base --volumes");
     lab.prints(0, "host delete dev-2 --dry-run", "can be removed");
+    for (removal, entry) in [
+        ("host delete dev-2", "base"),
+        ("project delete lab", "scratch"),
+    ] {
+        lab.prints(0, &format!("{removal} --dry-run"), &format!("{entry}`"));
+        lab.prints(0, "trash list", entry);
+    }
+    lab.prints(0, "project delete lab", "deleted permanently");
     lab.ok("host delete dev-2");
     assert_eq!(lab.names("host list"), ["dev-1"]);
     lab.ok("vm create web --template gold");

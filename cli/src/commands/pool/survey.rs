@@ -104,7 +104,11 @@ async fn settled(
 }
 
 /// Names the unknown volumes that a pool's deletion leaves behind, and asks on a terminal.
-pub(super) async fn confirm_abandoning(client: &Client, pool: &Pool) -> Result<(), Failure> {
+pub(super) async fn confirm_abandoning(
+    client: &Client,
+    pool: &Pool,
+    confirm: super::Confirm,
+) -> Result<(), Failure> {
     let findings = client.survey_get().await?.findings;
     let left = findings.iter().filter(|it| {
         let is_volume = matches!(it.kind, FindingKind::UnknownVolume | FindingKind::OtherCopy);
@@ -118,5 +122,8 @@ pub(super) async fn confirm_abandoning(client: &Client, pool: &Pool) -> Result<(
         "warning: pool {} has volumes that the cluster does not use: {names}; see `lqx pool findings`",
         pool.name
     ));
+    if confirm.dry_run || confirm.yes {
+        return Ok(());
+    }
     terminal::confirm_on_terminal("Delete the pool anyway?")
 }
