@@ -57,7 +57,7 @@ fn volumes_are_exported_from_every_type_of_pool_through_any_host() {
     lab.ok("pool create san --iscsi san.invalid/iqn.test --state-pool nas");
     for (name, flags) in [
         ("local", "--local"),
-        ("linked", "--linked"),
+        ("linked", "--linked --local"),
         ("nas", "--pool nas"),
         ("fast", "--pool fast"),
         ("rbd", "--pool rbd"),

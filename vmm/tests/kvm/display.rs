@@ -2,7 +2,6 @@
 //!
 //! Needs `/dev/kvm`; most guests are small programs of our own. One is a Linux, as in `devices.rs`.
 
-use std::io::Write;
 use std::os::fd::AsFd;
 
 use vmm::control::{ExitReason, Operation};
@@ -316,22 +315,11 @@ fn the_last_screen_is_kept_after_a_reset_but_not_after_a_power_off() {
     };
     assert_eq!(last_screen(Code::power_off), Some(vec![]));
 
-    // The signature, and the header of 320 by 200 RGB pixels with its checksum.
-    let header =
-        b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR\0\0\x01\x40\0\0\0\xc8\x08\x02\0\0\0\x16\x66\xaf\xfc";
-    let chunks = png.strip_prefix(header).unwrap();
-    let mut chunks = chunks
-        .strip_suffix(b"\0\0\0\0IEND\xae\x42\x60\x82")
-        .unwrap();
-    let mut decoder = flate2::write::ZlibDecoder::new(Vec::new());
-    while let Some((length, rest)) = chunks.split_first_chunk() {
-        let (data, rest) = rest[4..].split_at(u32::from_be_bytes(*length) as usize);
-        decoder.write_all(data).unwrap();
-        chunks = &rest[4..];
-    }
-    let lines = decoder.finish().unwrap();
-    let pixels = lines.chunks(1 + 3 * usize::from(WIDTH));
-    let pixels = pixels.flat_map(|line| line.strip_prefix(&[0]).unwrap().chunks(3));
+    let decoder = png::Decoder::new(std::io::Cursor::new(png));
+    let mut lines = vec![0; 3 * count as usize];
+    let frame = decoder.read_info().unwrap().next_frame(&mut lines).unwrap();
+    assert_eq!((frame.width, frame.height), (WIDTH.into(), HEIGHT.into()));
+    let pixels = lines.chunks(3);
     let pixels = pixels.map(|rgb| u32::from_be_bytes([0, rgb[0], rgb[1], rgb[2]]));
     assert!(pixels.eq(pattern(count, 0x01_2345)));
 }
